@@ -29,11 +29,10 @@ instructions() {
 }
 
 machine
-echo "| servers of ${SHARDS:-4} shards | idle, % of a core | the same with a heartbeat for each shard | instructions to place a chunk |"
-echo "|---|---|---|---|"
+echo "| servers of ${SHARDS:-4} shards | idle, % of a core | instructions to place a chunk |"
+echo "|---|---|---|"
 for servers in ${SERVERS:-300 3000}; do
     shared=$(idle "$servers")
-    apart=$(idle "$servers" --heartbeats-of-shards)
     placing=$(instructions "$servers")
-    echo "| $servers | $shared | $apart | $placing |"
+    echo "| $servers | $shared | $placing |"
 done

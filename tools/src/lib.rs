@@ -49,11 +49,6 @@ pub struct Context {
 /// Errors of commands are sentences for the administrator, on one line.
 pub type Outcome<T = ()> = Result<T, String>;
 
-/// The error for a reply that does not fit the request.
-pub fn unexpected_answer<T>() -> Outcome<T> {
-    Err(admin::Error::UnexpectedReply.into())
-}
-
 /// Replaces a small text file atomically.
 fn store(path: &Path, file: TextFile) -> Outcome {
     shards::ring::replace_file(path, &file.into_bytes()).map_err(shards::text::at(path))

@@ -160,18 +160,12 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    pub fn new(
-        master: SocketAddr,
-        servers_of_host: u32,
-        shards_each: u16,
-        shares_heartbeats: bool,
-        answers: Sender<Answer>,
-    ) -> Fleet {
+    pub fn new(master: SocketAddr, servers_of_host: u32, shards_each: u16, answers: Sender<Answer>) -> Fleet {
         Fleet {
             master,
             servers_of_host,
             shards_each,
-            shares_heartbeats: shares_heartbeats && shards_each > 1,
+            shares_heartbeats: shards_each > 1,
             client: None,
             cluster_info: ClusterInfo::default(),
             requests: 0,

@@ -1,10 +1,10 @@
 //! Reads the audit log (docs/admin-guide/audit.md). The master shows a link only what its rights allow.
 
+use crate::Result;
 use crate::mds_link::MdsLink;
-use crate::{Error, Result};
 use shards::text::Civil;
-use wire::mds_api::{AuditAuthor, AuditEntry, AuditQuery, AuditRequest, MAX_AUDIT_ENTRIES, MdsReply};
-use wire::{Feature, Status};
+use wire::ask;
+use wire::mds_api::{AuditAuthor, AuditEntry, AuditQuery, MAX_AUDIT_ENTRIES};
 
 /// A change, and who has made it. What is not known, or not shown to the reader, is null.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, schemars::JsonSchema)]
@@ -107,22 +107,13 @@ pub struct Page {
     pub last: u64,
 }
 
-/// Refused with `NotSupported` below the feature level of the audit log.
 pub fn page(link: &mut MdsLink, query: AuditQuery) -> Result<Page> {
-    match link.ask(&AuditRequest::List(query).into()) {
-        Ok(MdsReply::Audit(page)) => Ok(Page {
-            entries: page.entries.into_iter().map(Entry::from).collect(),
-            next: page.next,
-            last: page.last,
-        }),
-        Ok(_) => Err(Error::UnexpectedReply),
-        Err(_) if link.has_answered_below(Feature::Audit.level()) => Err(Error::LevelTooLow {
-            what: Feature::Audit.text().into(),
-            needed: Feature::Audit.level(),
-            level: link.cluster_info().level,
-        }),
-        Err(error) => Err(error),
-    }
+    let page = link.ask(ask::ListAudit { query })?;
+    Ok(Page {
+        entries: page.entries.into_iter().map(Entry::from).collect(),
+        next: page.next,
+        last: page.last,
+    })
 }
 
 /// Up to `count` entries about a path, the newest first, from the number `first` down. Also returns the `first` with which
@@ -144,10 +135,7 @@ pub fn backwards(
     Ok((entries, next))
 }
 
-/// The newest entries about a path, which need not exist, the newest first. None below the feature level of the audit log.
+/// The newest entries about a path, which need not exist, the newest first.
 pub fn last(link: &mut MdsLink, path: &str, count: usize) -> Result<Vec<Entry>> {
-    match backwards(link, path, u64::MAX, count) {
-        Err(error) if error.status() == Some(Status::NotSupported) => Ok(Vec::new()),
-        found => found.map(|(entries, _)| entries),
-    }
+    backwards(link, path, u64::MAX, count).map(|(entries, _)| entries)
 }

@@ -339,7 +339,7 @@ fn room_for_repair(stat: &ClusterStat, health: &Health) -> Option<Finding> {
     if let Some(raised) = health.conditions.iter().find(|condition| condition.code == code.name()) {
         return Some(of_conditions("room for repair", &[raised]));
     }
-    // The master does not judge the loss of a single disk, and that of an older release judges none.
+    // The master does not judge the loss of a single disk.
     let policy = Some(&stat.default_policy).filter(|_| !shares_domains_on_purpose(stat, health))?;
     let loss = health::worst_loss(policy.domain, &(*policy).into(), stat, &health::Facts::default())?;
     Some(match loss.fits() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 use wire::license::size_text;
 use wire::mds_api::FileKind;
-use wire::{FeatureLevel, MdsId, Status};
+use wire::{MdsId, Status};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -27,8 +27,11 @@ pub enum Error {
     NewMaster,
     #[error("{addr}: {source}")]
     Server { addr: SocketAddr, source: ConnectError },
-    #[error("unexpected reply from the metadata server")]
-    UnexpectedReply,
+    #[error(transparent)]
+    UnexpectedReply(#[from] wire::ask::UnexpectedReply),
+    /// The reply is of the right type.
+    #[error("the answer of the metadata server lacks {what}")]
+    IncompleteReply { what: &'static str },
     #[error("{reason}")]
     MemberAddress { mds: MdsId, reason: String },
     /// The master's answer. `detail` may be empty.
@@ -36,8 +39,6 @@ pub enum Error {
     Refused { status: Status, detail: String },
     #[error(transparent)]
     Client(#[from] ClientError),
-    #[error("{}", wire::level::needs_level(.what, *.needed, *.level))]
-    LevelTooLow { what: String, needed: FeatureLevel, level: FeatureLevel },
 
     #[error("{path}: {source}")]
     At { path: String, source: Box<Error> },
@@ -94,7 +95,8 @@ impl Error {
             | NotConnected
             | NewMaster
             | Server { .. }
-            | UnexpectedReply
+            | UnexpectedReply(_)
+            | IncompleteReply { .. }
             | MemberAddress { .. }
             | GrowTimedOut => None,
             Refused { status, .. } => Some(*status),
@@ -103,7 +105,6 @@ impl Error {
             | HostPath { source, .. }
             | GrowWhileOpen { source, .. }
             | SnapshotsLeft { source, .. } => source.status(),
-            LevelTooLow { .. } => Some(Status::NotSupported),
             NotRegularFile { kind: FileKind::Directory, .. } => Some(Status::IsDirectory),
             NoFileName { .. } | NotRegularFile { .. } | NotVolume { .. } | WouldShrink { .. } => {
                 Some(Status::InvalidArgument)

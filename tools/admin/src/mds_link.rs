@@ -9,12 +9,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use wire::ask::{self, Request};
 use wire::auth::{Credentials, Member};
 use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
 use wire::master_route::RelayToMaster;
 use wire::mds_api::{
-    AuditCaller, AuditRequest, ChunkMap, ClusterStat, Event, ExplainTarget, Explanation, FileAttr, MdsReply,
-    MdsRequest, Release, mds_to_try,
+    AuditCaller, ChunkMap, Event, ExplainTarget, Explanation, FileAttr, MdsReply, MdsRequest, Release,
+    mds_to_try,
 };
 use wire::rights::{Rights, Roles};
 use wire::token::Token;
@@ -107,6 +108,7 @@ pub struct MdsLink {
     known: Vec<SocketAddr>,
     master: Option<Line>,
     relay: Option<Relay>,
+    cluster_info: ClusterInfo,
     /// The newest generation of the cluster's keys that a server has shown us.
     newest_generation: u32,
     shards: HashMap<SocketAddr, BlockingConn>,
@@ -131,6 +133,7 @@ impl MdsLink {
             known: known.to_vec(),
             master: None,
             relay: None,
+            cluster_info: ClusterInfo::default(),
             newest_generation: 0,
             shards: HashMap::new(),
             answer: ANSWER,
@@ -187,16 +190,15 @@ impl MdsLink {
     /// A link whose requests the master judges by the rights of a token, and those rights. It knows all metadata servers, the
     /// master first.
     pub fn for_token(mut self, token: &Token) -> Result<(MdsLink, Rights)> {
-        let request = MdsRequest::UseToken { id: token.id, proof: token.digest().proof() };
-        (self.token, self.master) = (Some(request.clone()), None);
-        if let MdsReply::Rights(list) = self.ask(&request)?
-            && let [(_, granted)] = &list.nodes[..]
-        {
-            let master: Vec<SocketAddr> = self.master.iter().map(|line| line.addr).collect();
-            self.known = mds_to_try(&master, &list.mds);
-            return Ok((self, granted.rights));
-        }
-        Err(Error::UnexpectedReply)
+        let request = ask::UseToken { id: token.id, proof: token.digest().proof() };
+        (self.token, self.master) = (Some(request.clone().into_message()), None);
+        let list = self.ask(request)?;
+        let [(_, granted)] = &list.nodes[..] else {
+            return Err(Error::IncompleteReply { what: "the token's rights" });
+        };
+        let master: Vec<SocketAddr> = self.master.iter().map(|line| line.addr).collect();
+        self.known = mds_to_try(&master, &list.mds);
+        Ok((self, granted.rights))
     }
 
     /// For a client that `stat` shows as `program`. It has this node's rights, not those of the link's token.
@@ -219,16 +221,10 @@ impl MdsLink {
         self.known = servers;
     }
 
-    /// The cluster's level and identity at the time of the last answer.
+    /// The cluster's level and identity, as of the last request that a master has carried out.
     pub fn cluster_info(&self) -> ClusterInfo {
-        self.master.as_ref().map(|line| line.agreed.cluster_info).unwrap_or_default()
+        self.cluster_info
     }
-
-    /// Whether the master has answered the last request, and the cluster is below this level.
-    pub fn has_answered_below(&self, level: wire::FeatureLevel) -> bool {
-        self.master.is_some() && self.cluster_info().level < level
-    }
-
     /// Whether a master has answered the last request, if only with a refusal.
     pub fn has_master(&self) -> bool {
         self.master.is_some()
@@ -244,11 +240,6 @@ impl MdsLink {
         if let Some(master) = self.master.as_ref().map(|line| line.addr) {
             self.renew(master);
         }
-    }
-
-    /// Whether the master that answered last speaks a protocol without this request.
-    pub fn master_is_older_than(&self, request: &MdsRequest) -> bool {
-        self.master.as_ref().is_some_and(|line| line.agreed.version < request.protocol())
     }
 
     /// What the metadata server or shard at this address runs; `None` if it can't be reached.
@@ -329,17 +320,9 @@ impl MdsLink {
         }
     }
 
-    /// The state of the cluster: the answer to `ClusterStat` or `ListServices`.
-    pub fn stat(&mut self, request: &MdsRequest) -> Result<Box<ClusterStat>> {
-        match self.ask(request)? {
-            MdsReply::Stat(stat) => Ok(stat),
-            _ => Err(Error::UnexpectedReply),
-        }
-    }
-
     /// The metadata servers of the cluster.
     pub fn members(&mut self) -> Result<Vec<MdsPeer>> {
-        let stat = self.stat(&MdsRequest::ClusterStat)?;
+        let stat = self.ask(ask::GetClusterStat)?;
         stat.mds
             .iter()
             .map(|m| MdsPeer::at(m.mds, m.addr).map_err(|reason| Error::MemberAddress { mds: m.mds, reason }))
@@ -348,32 +331,24 @@ impl MdsLink {
 
     /// The file or directory at a path inside the cluster.
     pub fn resolve(&mut self, path: &str) -> Result<FileAttr> {
-        let asked = self.ask(&MdsRequest::Resolve { path: path.into() });
+        let asked = self.ask(ask::Resolve { path: path.into() });
         let with_path = |error| match std::fs::symlink_metadata(path) {
             Ok(_) => Error::HostPath { path: path.into(), source: Box::new(error) },
             Err(_) => Error::At { path: path.into(), source: Box::new(error) },
         };
-        match asked.map_err(with_path)? {
-            MdsReply::Attr(attr) => Ok(attr),
-            _ => Err(Error::UnexpectedReply),
-        }
+        asked.map_err(with_path)
     }
 
     /// The master's account of a file, a chunk or a chunk server.
     pub fn explain(&mut self, target: ExplainTarget) -> Result<Explanation> {
-        match self.ask(&MdsRequest::Explain { target })? {
-            MdsReply::Explained(story) => Ok(*story),
-            _ => Err(Error::UnexpectedReply),
-        }
+        self.ask(ask::Explain { target })
     }
 
     /// All chunks of the cluster, page by page.
     pub fn all_chunks(&mut self) -> Result<Vec<ChunkMap>> {
         let (mut all, mut after) = (Vec::new(), ChunkId(0));
         loop {
-            let MdsReply::Maps { chunks } = self.ask(&MdsRequest::ListChunks { after, limit: 1000 })? else {
-                return Err(Error::UnexpectedReply);
-            };
+            let chunks = self.ask(ask::ListChunks { after, limit: 1000 })?;
             let Some(last) = chunks.last() else { return Ok(all) };
             after = last.chunk;
             all.extend(chunks);
@@ -382,22 +357,22 @@ impl MdsLink {
 
     /// The current map of a chunk; `None` if it was deleted.
     pub fn chunk_map(&mut self, chunk: ChunkId) -> Result<Option<ChunkMap>> {
-        match self.ask(&MdsRequest::ListChunks { after: ChunkId(chunk.0 - 1), limit: 1 })? {
-            MdsReply::Maps { chunks } => Ok(chunks.into_iter().find(|map| map.chunk == chunk)),
-            _ => Err(Error::UnexpectedReply),
-        }
+        let chunks = self.ask(ask::ListChunks { after: ChunkId(chunk.0 - 1), limit: 1 })?;
+        Ok(chunks.into_iter().find(|map| map.chunk == chunk))
     }
 
     /// Some of the events behind number `after`, the oldest first, and the number of the last one there is.
     pub fn events_after(&mut self, after: u64) -> Result<(Vec<Event>, u64)> {
-        match self.ask(&MdsRequest::Events { after, limit: 1000 })? {
-            MdsReply::Events { events, last } => Ok((events, last)),
-            _ => Err(Error::UnexpectedReply),
-        }
+        self.ask(ask::Events { after, limit: 1000 })
     }
 
     /// Asks the master; follows redirections and waits out an election.
-    pub fn ask(&mut self, request: &MdsRequest) -> Result<MdsReply> {
+    pub fn ask<R: Request>(&mut self, request: R) -> Result<R::Reply> {
+        Ok(R::reply(self.ask_message(&request.into_message())?)?)
+    }
+
+    /// The same for a message whose kind is not known in advance. The reply is never [`MdsReply::Failed`].
+    pub fn ask_message(&mut self, request: &MdsRequest) -> Result<MdsReply> {
         let mut deadline = Instant::now() + self.timeout;
         let is_long = matches!(
             request,
@@ -441,13 +416,11 @@ impl MdsLink {
                         if Instant::now() < long_until {
                             deadline += asked_at.elapsed();
                         }
-                        let can_relay = self.cluster_info().level.has(wire::Feature::MasterRelays);
-                        if let Some(master) = master.filter(|_| can_relay) {
+                        if let Some(master) = master {
                             relays.push(Relay { follower: addr, master, since: Instant::now() });
                         }
-                        let is_untried = |m: &SocketAddr| !(can_relay && unreached.contains(m));
                         if let Some(master) =
-                            master.filter(|m| !candidates[at..].contains(m) && is_untried(m))
+                            master.filter(|m| !candidates[at..].contains(m) && !unreached.contains(m))
                         {
                             candidates.insert(at, master);
                         }
@@ -461,6 +434,8 @@ impl MdsLink {
                         return Err(Error::Refused { status, detail });
                     }
                     Ok(reply) => {
+                        self.cluster_info =
+                            self.master.as_ref().expect("it has answered").agreed.cluster_info;
                         if self.credentials.generation() < self.newest_generation {
                             self.renew(addr);
                         }
@@ -565,21 +540,18 @@ impl MdsLink {
             return Ok(if matches!(probed, MdsReply::Failed { .. }) { probed } else { refusal });
         }
         // A command has no session, by which the master would know that its host is fenced.
-        if !line.is_declared
-            && line.agreed.cluster_info.level.has(wire::Feature::HostFences)
-            && request.clone().permission().writes
-        {
-            let declare = wire::mds_api::FenceRequest::Declare { host: shards::host::host_name() };
-            match self.exchange(&mut line, &declare.into(), request_number())? {
+        if !line.is_declared && request.clone().permission().writes {
+            let declare = ask::DeclareHost { host: shards::host::host_name() }.into_message();
+            match self.exchange(&mut line, &declare, request_number())? {
                 MdsReply::Done => line.is_declared = true,
                 refused => return Ok(refused),
             }
         }
-        if !line.has_caller && line.agreed.cluster_info.level.has(wire::Feature::Audit) && may_change(request)
-        {
+        if !line.has_caller && may_change(request) {
             let caller = self.caller.get_or_insert_with(AuditCaller::of_process).clone();
             // If it is refused, so is the request, which gets the better explanation.
-            let reply = self.exchange(&mut line, &AuditRequest::Declare(caller).into(), request_number())?;
+            let reply =
+                self.exchange(&mut line, &ask::DeclareCaller { caller }.into_message(), request_number())?;
             line.has_caller = reply == MdsReply::Done;
         }
         let reply = self.exchange(&mut line, request, number)?;

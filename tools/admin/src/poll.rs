@@ -4,10 +4,10 @@ use crate::mds_link::MdsLink;
 use crate::replica_writes::ReplicaWrites;
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::Feature;
+use wire::ask;
 use wire::coding::{CodingStat, SpaceCost};
-use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, Outage, Overview, mds_to_try};
-use wire::usage::{BusyFile, UsageReply, UsageRequest};
+use wire::mds_api::{ClusterStat, Event, Health, Outage, Overview, mds_to_try};
+use wire::usage::BusyFile;
 
 /// What the metadata service said, or why it could not be asked.
 pub struct News {
@@ -75,15 +75,12 @@ impl Watch {
         }
     }
 
-    /// The same with the busiest files. There are none below feature level 4, or for a node that is no administrator.
+    /// The same with the busiest files. There are none for a node that is no administrator.
     pub fn look_at_files_too(&mut self) -> News {
         let mut news = self.look();
         news.sites = news.stat.as_ref().ok().and_then(|_| crate::sites::stat(&mut self.link));
         if news.stat.is_ok()
-            && !self.link.has_answered_below(Feature::FileLoads.level())
-            && let Ok(MdsReply::Usage(reply)) =
-                self.link.ask(&MdsRequest::Usage(Box::new(UsageRequest::BusiestFiles)))
-            && let UsageReply::BusiestFiles(files) = *reply
+            && let Ok(files) = self.link.ask(ask::BusiestFiles)
         {
             news.files = files;
         }

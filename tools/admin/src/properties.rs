@@ -1,11 +1,12 @@
 //! Reads and sets the properties of files ([`wire::property`]).
 
+use crate::Result;
 use crate::mds_link::MdsLink;
-use crate::{Error, Result};
+use wire::FileId;
+use wire::ask;
 use wire::attribute::Attribute;
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
-use wire::property::{self, Known, Property, PropertyRequest};
-use wire::{Feature, FileId};
+use wire::mds_api::{FileAttr, FileKind};
+use wire::property::{self, Known, Property};
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidChange {
@@ -70,32 +71,13 @@ impl Change {
     }
 
     pub fn make(self, link: &mut MdsLink, file: FileId, recursive: bool) -> Result<()> {
-        self.check_level(link)?;
-        let set = PropertyRequest::Set { file, name: self.known.name.into(), value: self.value, recursive };
-        link.ask(&MdsRequest::Properties(Box::new(set))).map(drop)
-    }
-
-    pub fn check_level(&self, link: &MdsLink) -> Result<()> {
-        match link.has_answered_below(self.known.level()) {
-            true => Err(Error::LevelTooLow {
-                what: self.known.name.into(),
-                needed: self.known.level(),
-                level: link.cluster_info().level,
-            }),
-            false => Ok(()),
-        }
+        link.ask(ask::SetProperty { file, name: self.known.name.into(), value: self.value, recursive })
     }
 }
 
 /// The properties that hold for a file.
 pub fn of(link: &mut MdsLink, file: FileId) -> Result<Vec<Property>> {
-    if link.has_answered_below(Feature::Properties.level()) {
-        return Ok(Vec::new());
-    }
-    match link.ask(&MdsRequest::Properties(Box::new(PropertyRequest::Get { file })))? {
-        MdsReply::Properties(properties) => Ok(properties),
-        _ => Err(Error::UnexpectedReply),
-    }
+    link.ask(ask::GetProperties { file })
 }
 
 /// That of `stat` with its `per-domain`, if this node may read that.

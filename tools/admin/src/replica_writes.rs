@@ -2,23 +2,18 @@
 
 use crate::mds_link::MdsLink;
 use std::collections::BTreeMap;
-use wire::mds_api::{ClusterStat, HostReply, HostRequest, MdsReply};
-use wire::{CsId, Feature};
+use wire::CsId;
+use wire::ask;
+use wire::mds_api::ClusterStat;
 
 /// Bytes per second. The default is none.
 #[derive(Default)]
 pub struct ReplicaWrites(BTreeMap<CsId, u64>);
 
 impl ReplicaWrites {
-    /// None below feature level 9, without a master, and in the first seconds in which the master is asked.
+    /// None without a master, and in the first seconds in which the master is asked.
     pub fn ask(link: &mut MdsLink) -> ReplicaWrites {
-        if !link.has_answered_below(Feature::ReplicaWrites.level())
-            && let Ok(MdsReply::Hosts(reply)) = link.ask(&HostRequest::ReplicaWrites.into())
-            && let HostReply::ReplicaWrites(rates) = *reply
-        {
-            return ReplicaWrites(rates.into_iter().collect());
-        }
-        ReplicaWrites::default()
+        ReplicaWrites(link.ask(ask::ReplicaWrites).unwrap_or_default().into_iter().collect())
     }
 
     /// Makes `write_bytes_per_s` of each server all that clients write to its disk.

@@ -3,24 +3,16 @@
 use crate::mds_link::MdsLink;
 use shards::output::one_line;
 use shards::plural;
-use wire::Feature;
-use wire::mds_api::{HostReply, HostRequest, MdsReply, SiteStat, SitesStat};
+use wire::ask;
+use wire::mds_api::{SiteStat, SitesStat};
 
 /// `probes`: the master also begins to probe the link between the sites.
 pub fn ask(link: &mut MdsLink, probes: bool) -> crate::Result<SitesStat> {
-    if let MdsReply::Hosts(reply) = link.ask(&HostRequest::Sites { probes }.into())?
-        && let HostReply::Sites(stat) = *reply
-    {
-        return Ok(*stat);
-    }
-    Err(crate::Error::UnexpectedReply)
+    link.ask(ask::GetSites { probes })
 }
 
 /// `None` if the cluster has neither two sites nor a witness, or does not answer.
 pub fn stat(link: &mut MdsLink) -> Option<SitesStat> {
-    if link.has_answered_below(Feature::Sites.level()) {
-        return None;
-    }
     ask(link, false).ok().filter(|stat| !stat.sites.is_empty() || stat.mds.iter().any(|mds| mds.witness))
 }
 

@@ -6,18 +6,19 @@ use super::encodings::{self, check_encoding, encoding_of, note_hot_data, warn_of
 use super::explain::states;
 use super::properties;
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, Paths, unexpected_answer};
+use crate::{Context, Outcome, Paths};
 use admin::coding;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use shards::plural_as;
+use wire::FileId;
+use wire::ask;
 use wire::attribute::{Attribute, PER_DOMAIN, Policy};
-use wire::coding::{CodingRequest, CodingStat, Encoding};
+use wire::coding::{CodingStat, Encoding};
 use wire::encryption::ENCRYPTION_KEY;
-use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind};
 use wire::property::{AUTO, ENCODING, PARITY_TIER};
 use wire::schedule::SNAPSHOT_SCHEDULE;
-use wire::{Feature, FileId};
 
 /// Most directories in one request that changes everything below them.
 const MOST_DIRECTORIES: usize = 256;
@@ -66,7 +67,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             continue;
         }
         if let Some(change) =
-            super::directory_key::Change::parse(context, &link, (name, value), &attr).map_err(refused)?
+            super::directory_key::Change::parse(context, (name, value), &attr).map_err(refused)?
         {
             key = Some(change);
             continue;
@@ -80,9 +81,6 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let attribute =
             Attribute::parse(&name, &value).map_err(properties::name_them_too).map_err(refused)?;
         let before = wanted;
-        if name == PER_DOMAIN && link.has_answered_below(Feature::PerDomain.level()) {
-            link.cluster_info().level.require(Feature::PerDomain).map_err(|why| refused(why.to_string()))?;
-        }
         wanted.0.set(attribute);
         if let Attribute::ChunkBytes(bytes) = attribute {
             wanted.1 = bytes;
@@ -94,17 +92,9 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         return Err(format!("{path}: the chunk size of a file with data can't change. Nothing was changed"));
     }
     let mut typed = changes.iter().rev().find_map(properties::Change::encoding).map(str::to_string);
-    if let Some(typed) = &typed {
-        let is_new = typed == AUTO
-            || Encoding::parse(typed).is_ok_and(|encoding| encoding.level() > Feature::ErasureCoding.level());
-        let feature = if is_new { Feature::SmallClusterCodes } else { Feature::ErasureCoding };
-        if link.has_answered_below(feature.level()) {
-            link.cluster_info().level.require(feature)?;
-        }
-    }
     // A node that may not ask for `stat` leaves the choice to the master, which keeps to the file's per-domain.
     if typed.as_deref() == Some(AUTO)
-        && let Ok(stat) = link.stat(&MdsRequest::ClusterStat)
+        && let Ok(stat) = link.ask(ask::GetClusterStat)
     {
         let (encoding, per_domain) = encodings::choose(&wanted.0, &stat.cs)
             .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
@@ -181,7 +171,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         note_hot_data(encoding, &wanted.0);
         return context.tell_json(facts);
     }
-    // First, because they may be refused for the cluster's level or the node's rights. But the master judges an encoding
+    // First, because they may be refused for the node's rights. But the master judges an encoding
     // by the failure domain and the chunk size that the file has then.
     let (encodings, changes): (Vec<_>, Vec<_>) =
         changes.into_iter().partition(|change| change.encoding().is_some());
@@ -196,8 +186,8 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     };
     for (name, value, differs) in attributes {
         let (file, recursive) = (attr.file, false);
-        let request = MdsRequest::SetPolicy { file, name: name.clone(), value: value.clone(), recursive };
-        link.ask(&request).map_err(|e| format!("{path}: {e}"))?;
+        link.ask(ask::SetPolicy { file, name: name.clone(), value: value.clone(), recursive })
+            .map_err(|e| format!("{path}: {e}"))?;
         if arguments.recursive && attr.kind == FileKind::Directory {
             let below = set_below(file, &name, &value, |request| Ok(link.ask(request)?))
                 .map_err(|e| format!("{path}: {e}"))?;
@@ -231,7 +221,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
 
 /// It is no error: servers may be added afterwards, and are when a cluster is set up.
 fn warn_if_unmet(link: &mut MdsLink, before: &Policy, policy: &Policy) {
-    let Some(stat) = (before != policy).then(|| link.stat(&MdsRequest::ClusterStat).ok()).flatten() else {
+    let Some(stat) = (before != policy).then(|| link.ask(ask::GetClusterStat).ok()).flatten() else {
         return;
     };
     let Some(why) = health::why_unmet(policy, &stat.cs, &health::Facts::default()) else { return };
@@ -251,7 +241,7 @@ fn set_below(
     top: FileId,
     name: &str,
     value: &str,
-    mut ask: impl FnMut(&MdsRequest) -> Outcome<MdsReply>,
+    mut send: impl FnMut(ask::SetPolicyBelow) -> Outcome<ask::SetBelow>,
 ) -> Outcome<u64> {
     let bar = ProgressBar::new_spinner();
     bar.set_style(ProgressStyle::with_template("{spinner} {pos} changed").expect("a valid template"));
@@ -259,15 +249,11 @@ fn set_below(
     while !left.is_empty() {
         // `after` belongs to the last one.
         let directories = left.split_off(left.len().saturating_sub(MOST_DIRECTORIES));
-        let request =
-            MdsRequest::SetPolicyBelow { name: name.into(), value: value.into(), directories, after };
-        let reply = ask(&request).map_err(|why| {
+        let request = ask::SetPolicyBelow { name: name.into(), value: value.into(), directories, after };
+        let ask::SetBelow { changed, directories, after: last } = send(request).map_err(|why| {
             let changed = plural_as(bar.position(), "entry", "entries");
             format!("{changed} changed before an error; repeat the command for the rest: {why}")
         })?;
-        let MdsReply::SetBelow { changed, directories, after: last } = reply else {
-            return unexpected_answer();
-        };
         left.extend(directories);
         after = last;
         bar.inc(changed);
@@ -333,10 +319,10 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
 
 /// `None` unless it is a regular file with coded chunks.
 fn coded_of(link: &mut MdsLink, attr: &FileAttr) -> Outcome<Option<CodingStat>> {
-    if attr.kind != FileKind::File || link.has_answered_below(Feature::ErasureCoding.level()) {
+    if attr.kind != FileKind::File {
         return Ok(None);
     }
-    let space = coding::progress(link, CodingRequest::Progress { file: attr.file })?.space;
+    let space = link.ask(ask::CodingProgress { file: attr.file })?.space;
     Ok(Some(space).filter(|space| !space.is_empty()))
 }
 
@@ -345,31 +331,30 @@ fn chunks_of(link: &mut MdsLink, attr: &FileAttr) -> Outcome<Option<ChunkCounts>
     if attr.kind != FileKind::File {
         return Ok(None);
     }
-    match link.ask(&MdsRequest::FileChunks { file: attr.file })? {
-        MdsReply::Chunks(counts) => Ok(Some(counts)),
-        _ => unexpected_answer(),
-    }
+    Ok(Some(link.ask(ask::FileChunks { file: attr.file })?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use mds::state::{Command, Reply, State};
+    use wire::ask::Request;
+    use wire::mds_api::MdsRequest;
     use wire::{ClientId, ROOT};
 
     #[test]
     fn all_below_a_directory_is_reached_however_many_directories_there_are() {
         let (mut state, mut index) = (State::new(), 0);
-        let mut ask = |request: &MdsRequest| {
+        let mut apply = |request: MdsRequest| {
             index += 1;
-            let command = Command::from_request(0, 1, request).expect("it changes something");
+            let command = Command::from_request(0, 1, &request).expect("it changes something");
             match state.apply(index, &command).reply {
-                Reply::Wire(reply) => Ok(reply),
-                other => Err(format!("{other:?}")),
+                Reply::Wire(reply) => reply,
+                other => panic!("{other:?}"),
             }
         };
         let mut make = |parent: FileId, name: String| {
-            let request = MdsRequest::Create {
+            let request = ask::Create {
                 client: ClientId(0),
                 parent,
                 name,
@@ -381,10 +366,7 @@ mod tests {
                 exclusive: true,
                 open: false,
             };
-            match ask(&request) {
-                Ok(MdsReply::Created { attr, .. }) => attr.file,
-                other => panic!("{other:?}"),
-            }
+            ask::Create::reply(apply(request.into_message())).unwrap().attr.file
         };
         let wide: Vec<FileId> = (0..600).map(|n| make(ROOT, n.to_string())).collect();
         for parent in wide {
@@ -392,7 +374,10 @@ mod tests {
                 make(parent, name.into());
             }
         }
-        assert_eq!(set_below(ROOT, "tier", "2", &mut ask), Ok(2400));
-        assert_eq!(set_below(ROOT, "tier", "2", &mut ask), Ok(0));
+        let mut send = |request: ask::SetPolicyBelow| {
+            Ok(ask::SetPolicyBelow::reply(apply(request.into_message())).unwrap())
+        };
+        assert_eq!(set_below(ROOT, "tier", "2", &mut send), Ok(2400));
+        assert_eq!(set_below(ROOT, "tier", "2", &mut send), Ok(0));
     }
 }

@@ -3,7 +3,7 @@
 use super::roles;
 use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{iso_time, table};
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use serde_json::json;
 use shards::blocking::BlockingConn;
 use shards::input::{Password, TextFile, ask_secret};
@@ -12,10 +12,11 @@ use std::io::{IsTerminal, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use wire::ask::{self, Request};
 use wire::auth::{Authority, Credentials, Foundation, KEY_FILE, PasswordDigest, PasswordSalt, public_key};
 use wire::hello::HandshakeFailed;
 use wire::join::{self, Joiner};
-use wire::mds_api::{KeyStep, MdsReply, MdsRequest, NewNode, NodeInfo, RightsRequest};
+use wire::mds_api::{KeyStep, MdsReply, NewNode, NodeInfo};
 use wire::token::Token;
 use wire::{Frame, Head, Kind, NodeId, Status, decode, encode};
 
@@ -231,10 +232,9 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     let node = credentials.node_id().unwrap_or_default();
     context.say(&format!("This node is authenticated in cluster '{cluster}' as node {node}."));
     if !credentials.rights().is_admin()
-        && let Ok(Some(list)) =
-            context.link().and_then(|mut link| Ok(roles::ask_list(&mut link, RightsRequest::Own)?))
+        && let Ok(list) = context.link().and_then(|mut link| Ok(link.ask(ask::OwnRights)?))
     {
-        context.say(&format!("Its role: {}", roles::in_words(&roles::of_node(Some(&list), node))));
+        context.say(&format!("Its role: {}", roles::in_words(&roles::of_node(&list, node))));
     }
     let before = before.filter(|_| kept.is_none());
     if let Some(before) = before {
@@ -251,7 +251,7 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
 fn accepted_key(context: &Context, bootstrap: &[SocketAddr]) -> Option<Credentials> {
     let load = || Credentials::load(&context.etc, context.cluster().ok()?).ok().filter(|key| !key.is_open());
     load()?;
-    roles::ask_list(&mut context.link_by(bootstrap).ok()?, RightsRequest::Own).ok()?;
+    context.link_by(bootstrap).ok()?.ask(ask::OwnRights).ok()?;
     load() // The certificate may have been renewed on the way.
 }
 
@@ -308,11 +308,7 @@ pub(super) fn save_members(context: &Context, named: &[SocketAddr]) -> Outcome {
     if named.is_empty() {
         return Ok(()); // Discovery tells where they are.
     }
-    let others =
-        context.link_by(named).and_then(|mut link| match roles::ask_list(&mut link, RightsRequest::Own)? {
-            Some(list) => Ok(list.mds),
-            None => Ok(link.members()?.iter().map(|member| member.addr).collect()),
-        });
+    let others = context.link_by(named).and_then(|mut link| Ok(link.ask(ask::OwnRights)?.mds));
     context.add_to_bs_list(&[named, &others.unwrap_or_default()].concat())
 }
 
@@ -407,16 +403,18 @@ impl AtGate {
     ) -> Result<Credentials, Refused> {
         let mut conn = self.prove(joining)?;
         let new = NewNode { name: name_of_host(), public_key: public_key(&secret) };
-        let meta = encode!(&MdsRequest::AddNode(Box::new(new)));
+        let meta = encode!(&ask::AddNode { node: Box::new(new) }.into_message());
         let request = Frame::new(Head::new(Kind::MdsRequest, 1), &meta, shards::Buf::empty());
         let answer = ask(&mut conn, &request, TIMEOUT)?;
         match decode!(MdsReply, &answer.meta).map_err(Refused::For)? {
-            MdsReply::Admitted(certificate) => Ok(Credentials::node(cluster, *certificate, secret)),
             MdsReply::Failed { status: Status::NotMaster | Status::NotReady, detail, .. } => {
                 Err(Refused::Perhaps(detail))
             }
             MdsReply::Failed { detail, .. } => Err(Refused::For(detail)),
-            other => Err(Refused::For(format!("an unexpected answer: {other:?}"))),
+            reply => match ask::AddNode::reply(reply) {
+                Ok(certificate) => Ok(Credentials::node(cluster, certificate, secret)),
+                Err(why) => Err(Refused::For(why.to_string())),
+            },
         }
     }
 }
@@ -425,28 +423,21 @@ impl AtGate {
 pub fn passwd(context: &Context, password_file: Option<&Path>) -> Outcome {
     let mut link = context.link()?.sealed();
     // Before asking for the new one: is there a password, and may this node change it?
-    if nodes(&mut link)?.is_empty() {
+    if link.ask(ask::ListNodes)?.is_empty() {
         let cluster = context.cluster()?;
         return Err(format!("cluster '{cluster}' has no password: it was created without one"));
     }
     let password = new_password("Please enter new password for cluster: ", password_file)?;
-    link.ask(&MdsRequest::SetPassword(Box::new(new_digest(&password)?)))?;
+    link.ask(ask::SetPassword { digest: Box::new(new_digest(&password)?) })?;
     let facts = json!({ "cluster": context.cluster()?, "changed": true });
     context.tell(facts, "The password was changed. Authenticated nodes remain authenticated.")
 }
 
-pub(super) fn nodes(link: &mut crate::mds_link::MdsLink) -> Outcome<Vec<NodeInfo>> {
-    match link.ask(&MdsRequest::ListNodes)? {
-        MdsReply::Nodes { nodes } => Ok(nodes),
-        _ => unexpected_answer(),
-    }
-}
-
 pub fn list_nodes(context: &Context) -> Outcome {
     let mut link = context.link()?;
-    let nodes = nodes(&mut link)?;
-    let list = roles::ask_list(&mut link, RightsRequest::List)?;
-    let rights_of = |n: &NodeInfo| roles::of_node(list.as_deref(), n.node);
+    let nodes = link.ask(ask::ListNodes)?;
+    let list = link.ask(ask::ListRights)?;
+    let rights_of = |n: &NodeInfo| roles::of_node(&list, n.node);
     if context.json {
         let objects: Vec<_> = nodes.iter().map(|n| roles::with_rights(json!(n), &rights_of(n))).collect();
         return crate::print_json(&objects);
@@ -480,7 +471,7 @@ pub fn list_nodes(context: &Context) -> Outcome {
     if me.is_some() {
         println!("* this node");
     }
-    if let Some(granted) = list.and_then(|list| list.password).filter(|info| !info.rights.is_admin()) {
+    if let Some(granted) = list.password.filter(|info| !info.rights.is_admin()) {
         println!("The password grants this role: {}", roles::in_words(&granted));
     }
     Ok(())
@@ -508,11 +499,11 @@ pub struct RotateKey {
 pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
     let cluster = context.cluster()?;
     let mut link = context.link()?.sealed();
-    let request = match (arguments.finish, arguments.cancel, &arguments.authority) {
-        (true, ..) => MdsRequest::ChangeKey(KeyStep::Finish { force: arguments.force }),
-        (_, true, _) => MdsRequest::ChangeKey(KeyStep::Cancel),
-        (.., Some(file)) => MdsRequest::ChangeKey(KeyStep::Begin(Box::new(read_authority(file)?))),
-        _ => MdsRequest::NewAuthority,
+    let step = match (arguments.finish, arguments.cancel, &arguments.authority) {
+        (true, ..) => Some(KeyStep::Finish { force: arguments.force }),
+        (_, true, _) => Some(KeyStep::Cancel),
+        (.., Some(file)) => Some(KeyStep::Begin(Box::new(read_authority(file)?))),
+        _ => None,
     };
     // Without --force the master refuses while a node needs the old key.
     if arguments.force {
@@ -520,9 +511,12 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
             .consent
             .ask("Drop the old key? Nodes without a new certificate must be authenticated again.")?;
     }
-    link.ask(&request)?;
+    match step {
+        Some(step) => link.ask(ask::ChangeKey { step })?,
+        None => link.ask(ask::NewAuthority)?,
+    }
     // A new connection sees the new keys and fetches this node's certificate.
-    context.link()?.ask(&MdsRequest::ListNodes).ok();
+    context.link()?.ask(ask::ListNodes).ok();
     let (rotation, sentence) = match (arguments.finish, arguments.cancel) {
         (true, _) => ("finished", format!("The old key of cluster '{cluster}' is no longer valid.")),
         (_, true) => ("cancelled", format!("Cluster '{cluster}' keeps its current key.")),
@@ -539,16 +533,15 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
 }
 
 pub(super) fn revoke_node(context: &Context, node: NodeId) -> Outcome {
-    let request = MdsRequest::TakeOut { node };
-    context.link()?.ask(&request)?;
+    context.link()?.ask(ask::TakeOut { node })?;
     context.note_taken_out(node)?;
     // The first answer may have come from that very node. Now another one has to give it.
-    Ok(context.link()?.ask(&request).map(drop)?)
+    Ok(context.link()?.ask(ask::TakeOut { node })?)
 }
 
 pub fn deauth_node(context: &Context, node: u32, dry_run: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
-    let found = nodes(&mut link)?.into_iter().find(|n| n.node == NodeId(node));
+    let found = link.ask(ask::ListNodes)?.into_iter().find(|n| n.node == NodeId(node));
     let NodeInfo { name, connections, .. } =
         found.ok_or_else(|| format!("there is no node {node}: list-nodes lists the nodes"))?;
     let facts = json!({ "node": node, "name": name, "connections": connections, "dry_run": dry_run });

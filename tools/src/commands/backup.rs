@@ -9,8 +9,7 @@ use shards::text::at;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use wire::Feature;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::ask;
 use wire::recovery::BackupPiece;
 
 /// A new master does not continue the backup of the last one.
@@ -27,9 +26,7 @@ pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
     aside.write_all(&bytes).and_then(|()| aside.as_file().sync_all()).map_err(at(file))?;
     aside.persist(&target).map_err(|failed| at(file)(failed.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
-    if copy.state.level().has(Feature::BackupTimes)
-        && let Err(why) = link.ask(&MdsRequest::BackedUp { time_ms: copy.time_ms })
-    {
+    if let Err(why) = link.ask(ask::BackedUp { time_ms: copy.time_ms }) {
         eprintln!("pstorage: the backup is complete, but the cluster has not recorded its time: {why}");
     }
     let (files, chunks) = (copy.state.namespace().file_count(), copy.state.chunks().count());
@@ -86,9 +83,8 @@ fn fetch(link: &mut MdsLink) -> admin::Result<Option<Vec<BackupPiece>>> {
     let id = u64::from_le_bytes(shards::host::random_bytes());
     let mut pieces: Vec<BackupPiece> = Vec::new();
     while pieces.last().is_none_or(|last| !last.bytes.is_empty()) {
-        match link.ask(&MdsRequest::Backup { id, piece: pieces.len() as u64 }) {
-            Ok(MdsReply::BackupPiece(piece)) => pieces.push(*piece),
-            Ok(_) => return Err(admin::Error::UnexpectedReply),
+        match link.ask(ask::Backup { id, piece: pieces.len() as u64 }) {
+            Ok(piece) => pieces.push(piece),
             Err(why) if pieces.is_empty() => return Err(why),
             Err(_) => return Ok(None),
         }

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use shards::plural;
 use std::path::Path;
 use std::process::ExitCode;
-use wire::Status;
 
 /// The exit status if a rule is broken. 1 means that nothing was checked, and 2 that the arguments are wrong.
 const INCONSISTENT: u8 = 3;
@@ -69,12 +68,7 @@ pub fn check_metadata(context: &Context, source: Option<&Path>) -> Outcome<ExitC
 
 fn fetch(context: &Context) -> Outcome<MetadataCopy> {
     let mut link = context.link()?.sealed();
-    let (_, copy) = backup::download(context.cluster()?, &mut link).map_err(|error| match error {
-        backup::DownloadError::Request(why) if why.status() == Some(Status::NotSupported) => format!(
-            "the master can't send a copy of its metadata: {why}. Until then, stop a metadata server and name its directory"
-        ),
-        other => other.to_string(),
-    })?;
+    let (_, copy) = backup::download(context.cluster()?, &mut link).map_err(|error| error.to_string())?;
     Ok(copy)
 }
 

@@ -1,21 +1,19 @@
 //! `get-config`, `set-config`.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use mds::state::config::{ARCHIVE_COPIES, AUDIT_SIZE_MB, USAGE_KEEP_DAYS};
 use shards::input::keyword;
 use std::collections::BTreeMap;
-use wire::mds_api::{MdsReply, MdsRequest, PREFERRED_SITE, Setting};
+use wire::ask;
+use wire::mds_api::{PREFERRED_SITE, Setting};
 
 const MEANING_OF_PREFERRED_SITE: &str =
     "Of two rooms, this one has the master, and wins a split if it has all chunks.";
 
 /// The cluster's settings.
 pub fn settings(link: &mut MdsLink) -> Outcome<Vec<Setting>> {
-    match link.ask(&MdsRequest::GetConfig)? {
-        MdsReply::Config { settings } => Ok(settings),
-        _ => unexpected_answer(),
-    }
+    Ok(link.ask(ask::GetConfig)?)
 }
 
 /// All settings, or those named. `verbose` tells what they mean.
@@ -93,7 +91,7 @@ pub fn set_config(context: &Context, assignments: &[String], consent: crate::Con
         question_about(key, value, &settings).map_or(Ok(()), |question| consent.ask(&question))?;
     }
     for (done, (key, value)) in changes.iter().cloned().enumerate() {
-        link.ask(&MdsRequest::SetConfig { key, value }).map_err(|why| match &assignments[..done] {
+        link.ask(ask::SetConfig { key, value }).map_err(|why| match &assignments[..done] {
             [] => why.to_string(),
             set => format!("{why}. These settings were already changed: {}", set.join(" ")),
         })?;

@@ -403,10 +403,10 @@ mod tests {
 
     fn card(journal_tag: Option<&str>) -> CsControl {
         CsControl {
-            format: control::FORMAT,
+            format: control::format_at(wire::FeatureLevel::NEWEST),
             service: "cs".into(),
-            feature_level: wire::FeatureLevel::L1,
-            cluster_id: None,
+            feature_level: wire::FeatureLevel::NEWEST,
+            cluster_id: wire::ClusterInfo::of_new_cluster([1; 16]).id,
             cluster: "c".into(),
             id: wire::CsId(3),
             host_id: [0; 16],

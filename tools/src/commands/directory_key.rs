@@ -1,11 +1,12 @@
 //! The attribute `encryption-key` of `set-attr`.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use shards::input::{self, keyword};
+use wire::ask;
 use wire::encryption::{ENCRYPTION_KEY, KEY_XATTR, KeyRecord};
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest, mode_bits};
-use wire::{ClientId, Feature, FileId, Status};
+use wire::mds_api::{FileAttr, FileKind, mode_bits};
+use wire::{ClientId, FileId, Status};
 
 /// The warning about plain files looks at so many names.
 const MAX_NAMES: usize = 100_000;
@@ -15,16 +16,10 @@ pub struct Change(Option<KeyRecord>);
 
 impl Change {
     /// `None` if the name is that of another attribute.
-    pub fn parse(
-        context: &Context,
-        link: &MdsLink,
-        (name, typed): (&str, &str),
-        of: &FileAttr,
-    ) -> Outcome<Option<Change>> {
+    pub fn parse(context: &Context, (name, typed): (&str, &str), of: &FileAttr) -> Outcome<Option<Change>> {
         if wire::attribute::Attribute::canonical(name, "").0 != ENCRYPTION_KEY {
             return Ok(None);
         }
-        link.cluster_info().level.require(Feature::Encryption)?;
         if of.kind != FileKind::Directory {
             return Err(format!(
                 "only a directory can have {ENCRYPTION_KEY}: 'clone --key' encrypts a copy of a file"
@@ -46,16 +41,16 @@ impl Change {
     pub fn make(&self, link: &mut MdsLink, path: &str, file: FileId) -> Outcome {
         let (client, name) = (ClientId(0), KEY_XATTR.into());
         let Some(record) = &self.0 else {
-            return match link.ask(&MdsRequest::RemoveXattr { client, file, name }) {
+            return match link.ask(ask::RemoveXattr { client, file, name }) {
                 Err(error) if error.status() == Some(Status::NoAttribute) => {
                     warn_if_inherited(link, path, file)
                 }
                 Err(error) => Err(error.into()),
-                Ok(_) => warn_if_inherited(link, path, file),
+                Ok(()) => warn_if_inherited(link, path, file),
             };
         };
         let (value, create_only, replace_only) = (record.encode(), false, false);
-        link.ask(&MdsRequest::SetXattr { client, file, name, value, create_only, replace_only })?;
+        link.ask(ask::SetXattr { client, file, name, value, create_only, replace_only })?;
         if let Some(plain) = first_plain_file(link, path, file)? {
             input::warn(&format!(
                 "only new files are encrypted. Those that exist stay plain, such as {plain}: 'clone --key {}' encrypts a copy",
@@ -81,9 +76,8 @@ fn warn_if_inherited(link: &mut MdsLink, path: &str, file: FileId) -> Outcome {
 fn first_plain_file(link: &mut MdsLink, path: &str, top: FileId) -> Outcome<Option<String>> {
     let (mut left, mut names) = (vec![(path.trim_end_matches('/').to_string(), top, String::new())], 0);
     while let Some((path, directory, after)) = left.pop().filter(|_| names < MAX_NAMES) {
-        let (entries, more) = match link.ask(&MdsRequest::ReadDir { directory, after, limit: 1000 }) {
-            Ok(MdsReply::Entries { entries, more }) => (entries, more),
-            Ok(_) => return unexpected_answer(),
+        let (entries, more) = match link.ask(ask::ReadDir { directory, after, limit: 1000 }) {
+            Ok(page) => page,
             Err(error) if error.status() == Some(Status::NotFound) => continue,
             Err(why) => return Err(why.into()),
         };

@@ -5,11 +5,10 @@ use crate::{Context, Outcome};
 pub use admin::drives::{Known, ask};
 use serde::Serialize;
 use serde_json::json;
-use wire::Feature;
+use wire::ask;
 use wire::drive::{Drive, ServerDrives};
 use wire::mds_api::{
-    ChunkCounts, ClientInfo, ClusterStat, CsInfo, CsStatus, FsStat, MdsInfo, MdsRequest, RepairStat,
-    ReplicaPolicy,
+    ChunkCounts, ClientInfo, ClusterStat, CsInfo, CsStatus, FsStat, MdsInfo, RepairStat, ReplicaPolicy,
 };
 
 #[derive(Serialize)]
@@ -69,8 +68,7 @@ pub struct Arguments {
 
 pub fn list_drives(context: &Context, arguments: &Arguments) -> Outcome {
     let mut link = context.link()?;
-    let stat = link.stat(&MdsRequest::ListServices)?;
-    link.cluster_info().level.require(Feature::DriveNames)?;
+    let stat = link.ask(ask::ListServices)?;
     let known = ask(&mut link)?;
     let mut rows =
         table(&["CSID", "STATUS", "HOST", "USE", "DEVICE", "MODEL", "SERIAL", "DIRECTORY", "SMART"]);

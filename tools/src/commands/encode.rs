@@ -4,17 +4,18 @@
 
 use super::properties;
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, Paths, unexpected_answer};
+use crate::{Context, Outcome, Paths};
 use admin::coding;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shards::{plural, plural_as};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use wire::coding::{CodingRequest, Obstacle, Progress};
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::FileId;
+use wire::ask::{self, Request};
+use wire::coding::{Obstacle, Progress};
+use wire::mds_api::{FileAttr, FileKind};
 use wire::property::ENCODING;
-use wire::{Feature, FileId};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Files that are asked about in one round.
@@ -68,8 +69,8 @@ impl Subject {
     }
 
     /// A file that was deleted has no chunks.
-    fn ask(&mut self, link: &mut MdsLink, request: CodingRequest) -> Outcome {
-        self.progress = match coding::progress(link, request) {
+    fn ask(&mut self, link: &mut MdsLink, request: impl Request<Reply = Progress>) -> Outcome {
+        self.progress = match link.ask(request) {
             Ok(progress) => progress,
             Err(_) if is_deleted(link, self.file) => {
                 Progress { term: self.progress.term, ..Progress::default() }
@@ -99,19 +100,15 @@ impl Subject {
 
 fn is_deleted(link: &mut MdsLink, file: FileId) -> bool {
     // Only a master that answers can tell.
-    let has_answered = |link: &MdsLink| link.cluster_info().level.has(Feature::ErasureCoding);
-    has_answered(link) && link.ask(&MdsRequest::GetAttr { file }).is_err() && has_answered(link)
+    link.has_master() && link.ask(ask::GetAttr { file }).is_err() && link.has_master()
 }
 
 pub fn encode(context: &Context, arguments: &Arguments) -> Outcome {
     let (path, mut link) = (&arguments.path, context.link()?);
     let top = link.resolve(path)?;
-    if link.has_answered_below(Feature::ErasureCoding.level()) {
-        link.cluster_info().level.require(Feature::ErasureCoding)?;
-    }
     let mut subjects = subjects(&mut link, path, &top)?;
     for subject in &mut subjects {
-        subject.ask(&mut link, CodingRequest::Progress { file: subject.file })?;
+        subject.ask(&mut link, ask::CodingProgress { file: subject.file })?;
     }
     if !has_encoding(&mut link, top.file, &subjects)? {
         return Err(format!(
@@ -123,7 +120,7 @@ pub fn encode(context: &Context, arguments: &Arguments) -> Outcome {
         return Err(why);
     }
     for subject in subjects.iter_mut().filter(|subject| subject.has_work()) {
-        subject.ask(&mut link, CodingRequest::Encode { file: subject.file })?;
+        subject.ask(&mut link, ask::Encode { file: subject.file })?;
     }
     if arguments.wait {
         wait(context, &mut link, &mut subjects)?;
@@ -149,9 +146,8 @@ fn subjects(link: &mut MdsLink, path: &str, top: &FileAttr) -> Outcome<Vec<Subje
     let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
     let mut directories = vec![(top.file, path.trim_end_matches('/').to_string(), String::new())];
     while let Some((directory, path, after)) = directories.pop() {
-        let (entries, more) = match link.ask(&MdsRequest::ReadDir { directory, after, limit: 1000 }) {
-            Ok(MdsReply::Entries { entries, more }) => (entries, more),
-            Ok(_) => return unexpected_answer(),
+        let (entries, more) = match link.ask(ask::ReadDir { directory, after, limit: 1000 }) {
+            Ok(page) => page,
             Err(_) if is_deleted(link, directory) => continue,
             Err(why) => return Err(format!("{path}: {why}")),
         };
@@ -201,13 +197,13 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
         let mut unfinished = 0;
         for subject in &mut open {
             let (file, term) = (subject.file, subject.progress.term);
-            subject.ask(link, CodingRequest::Progress { file })?;
+            subject.ask(link, ask::CodingProgress { file })?;
             if subject.progress.term != term {
-                subject.ask(link, CodingRequest::Encode { file })?;
+                subject.ask(link, ask::Encode { file })?;
             }
             if subject.has_work() {
                 // The next question for the progress reports an error that lasts.
-                subject.failures = coding::failures(link, file).unwrap_or(0);
+                subject.failures = link.ask(ask::CodingFailures { file }).unwrap_or(0);
             }
             if let Some(why) = subject
                 .obstacle()

@@ -5,9 +5,10 @@ use crate::Outcome;
 use crate::mds_link::MdsLink;
 use shards::plural_as;
 use wire::FileId;
+use wire::ask;
 use wire::attribute::Policy;
 use wire::coding::Encoding;
-use wire::mds_api::{CsInfo, CsStatus, FailureDomain, MdsRequest};
+use wire::mds_api::{CsInfo, CsStatus, FailureDomain};
 use wire::property::ENCODING;
 
 /// With so many failure domains, one fragment in each is cheap enough.
@@ -42,7 +43,7 @@ pub(super) fn check_encoding(
     is_new: bool,
 ) -> Outcome {
     let most = wire::coding::MAX_CODED_CHUNK_BYTES;
-    let why = match link.stat(&MdsRequest::ClusterStat) {
+    let why = match link.ask(ask::GetClusterStat) {
         _ if chunk_bytes > most => {
             Some(format!("encoding={encoding} needs a chunk-size of at most {}M", most >> 20))
         }
@@ -78,8 +79,7 @@ pub(super) fn note_hot_data(encoding: Option<Encoding>, policy: &Policy) {
 
 /// It is no error: the servers may be added afterwards.
 pub(super) fn warn_of_parity_tier(link: &mut MdsLink, tier: Option<u8>) {
-    let why =
-        tier.and_then(|tier| health::why_no_parity_tier(tier, &link.stat(&MdsRequest::ClusterStat).ok()?.cs));
+    let why = tier.and_then(|tier| health::why_no_parity_tier(tier, &link.ask(ask::GetClusterStat).ok()?.cs));
     if let Some(why) = why {
         eprintln!("pstorage: warning: {why}");
     }

@@ -5,7 +5,6 @@ use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, tables};
 use admin::audit::{self, Entry};
 use std::time::Duration;
-use wire::Status;
 use wire::mds_api::{AuditQuery, Event, MAX_AUDIT_ENTRIES, Severity};
 
 /// How often `get-event -f` looks for news, and how long it waits after an error.
@@ -144,10 +143,8 @@ impl Position {
         }
         let mut changes = Vec::new();
         let take = |entry: Entry| changes.extend(NOTABLE.contains(&&*entry.action).then_some(entry));
-        match position.read_audit(link, "/", take) {
-            Err(error) if error.status() != Some(Status::NotSupported) => return Err(error),
-            _ => self.next_entry = position.next_entry,
-        }
+        position.read_audit(link, "/", take)?;
+        self.next_entry = position.next_entry;
         Ok(changes)
     }
 }

@@ -7,7 +7,8 @@ use admin::coding;
 use mds::epoch_text;
 use shards::output::one_line;
 use shards::{plural, plural_as};
-use wire::coding::{CodedChunk, CodingRequest, CodingStat, FragmentState};
+use wire::ask;
+use wire::coding::{CodedChunk, CodingStat, FragmentState};
 use wire::drive::ServerDrives;
 use wire::mds_api::{
     AttachedVolume, ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory,
@@ -75,7 +76,7 @@ pub fn explain(context: &Context, what: &str) -> Outcome {
     let space = match &story {
         Explanation::File(_) if !coded.is_empty() => {
             let file = link.resolve(what)?.file;
-            Some(coding::progress(&mut link, CodingRequest::Progress { file })?.space)
+            Some(link.ask(ask::CodingProgress { file })?.space)
         }
         _ => None,
     };

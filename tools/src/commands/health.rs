@@ -2,13 +2,13 @@
 
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
-pub use admin::health::{ask, ask_with_stat, unanswered};
+pub use admin::health::{ask_with_stat, unanswered};
 use health::Code;
 use shards::output::{one_line, printable};
 use std::process::ExitCode;
-use wire::Feature;
 use wire::archive::ArchiveStat;
-use wire::mds_api::{Health, HealthSeverity, MdsReply, MdsRequest, Overview};
+use wire::ask;
+use wire::mds_api::{Health, HealthSeverity, Overview};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -28,7 +28,7 @@ fn parse_code(text: &str) -> Outcome<Code> {
 pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     let cluster = context.cluster()?;
     let (overview, archive) = match context.link() {
-        Ok(mut link) => match ask(&mut link) {
+        Ok(mut link) => match link.ask(ask::GetHealth) {
             Ok(health) => (
                 admin::health::with_outage(&mut link, health),
                 context.json.then(|| ask_for_archive(&mut link)).flatten(),
@@ -81,11 +81,7 @@ pub fn codes(health: &Health) -> String {
     one_line(&health.conditions.iter().map(|c| c.code.as_str()).collect::<Vec<_>>().join(", ")).into()
 }
 
-/// `None` in a cluster whose feature level has no archive.
-fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
-    link.cluster_info().level.require(Feature::MetadataArchive).ok()?;
-    match link.ask(&MdsRequest::ArchiveStat) {
-        Ok(MdsReply::ArchiveStat(stat)) => Some(stat),
-        _ => None,
-    }
+/// `None` if the master has gone, or does not tell this node.
+fn ask_for_archive(link: &mut MdsLink) -> Option<ArchiveStat> {
+    link.has_master().then(|| link.ask(ask::GetArchiveStat).ok()).flatten()
 }

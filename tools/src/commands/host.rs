@@ -3,14 +3,14 @@
 use super::room;
 use super::setup::{remove_host, set_address};
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, tables, unexpected_answer};
+use crate::{Context, Outcome, tables};
 use serde_json::json;
 use shards::host::host_name;
 use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
-use wire::Feature;
-use wire::mds_api::{CsStatus, FenceRequest, KnownHost, MdsReply, MdsRequest};
+use wire::ask;
+use wire::mds_api::{CsStatus, KnownHost};
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
@@ -107,7 +107,7 @@ pub fn host(context: &Context, action: Action) -> Outcome<ExitCode> {
         Action::SetAddress(arguments) => set_address::set_address(context, &arguments),
         Action::Fence { host: Some(host), force, .. } => {
             let mut link = context.link()?;
-            link.ask(&FenceRequest::Fence { host: host.clone(), by: host_name(), force }.into())?;
+            link.ask(ask::Fence { host: host.clone(), by: host_name(), force })?;
             let known = await_fence(&mut link, &host)?;
             if known.fence.is_none() {
                 return Err(format!("{host} was unfenced meanwhile: 'pstorage get-event' shows by whom"));
@@ -149,33 +149,29 @@ pub(super) fn unfence_one(link: &mut MdsLink, host: &str, force: bool) -> Outcom
              this command on another host, or add --force"
         ));
     }
-    let request = match !force && link.cluster_info().level.has(Feature::GuestReports) {
-        true => FenceRequest::UnfenceUnlessGuests { host: host.into(), by },
-        false => FenceRequest::Unfence { host: host.into(), by },
-    };
-    link.ask(&request.into())?;
+    match force {
+        false => link.ask(ask::UnfenceUnlessGuests { host: host.into(), by })?,
+        true => link.ask(ask::Unfence { host: host.into(), by })?,
+    }
     let was_fenced = known.fence.is_some();
     Ok((KnownHost { fence: None, ..known }, was_fenced))
 }
 
 pub(super) fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {
-    match link.ask(&FenceRequest::List.into())? {
-        MdsReply::KnownHosts(hosts) => Ok(hosts),
-        _ => unexpected_answer(),
-    }
+    Ok(link.ask(ask::ListHosts)?)
 }
 
 /// `None` if this node may not ask, or a new master may yet hear from the host.
 fn are_up(link: &mut MdsLink, hosts: &[KnownHost]) -> Outcome<Vec<Option<bool>>> {
-    let stat = match link.stat(&MdsRequest::ClusterStat) {
+    let stat = match link.ask(ask::GetClusterStat) {
         Err(error) if error.is_denied() => return Ok(vec![None; hosts.len()]),
         stat => stat?,
     };
     // Only an administrator may ask for the nodes. They tell of hosts that have neither a chunk server nor a client.
-    let nodes = match link.ask(&MdsRequest::ListNodes) {
-        Ok(MdsReply::Nodes { nodes }) => nodes,
+    let nodes = match link.ask(ask::ListNodes) {
+        Ok(nodes) => nodes,
         Err(error) if error.status().is_none() => return Err(error.into()),
-        _ => Vec::new(),
+        Err(_) => Vec::new(),
     };
     let servers = stat.cs.iter().filter(|cs| cs.status == CsStatus::Active).map(|cs| &cs.host);
     let clients = stat.clients.iter().filter(|client| client.load.is_some()).map(|client| &client.host);

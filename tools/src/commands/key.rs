@@ -4,16 +4,17 @@ mod copies;
 
 use crate::mds_link::MdsLink;
 use crate::tables::{self, human};
-use crate::{Context, Outcome, confirm, unexpected_answer};
+use crate::{Context, Outcome, confirm};
 use clap::Subcommand;
 use client::keys::{Keyring, Secrets};
 use serde_json::json;
 use shards::text::{at, hex};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use wire::FileId;
+use wire::ask;
 use wire::encryption::{KeyRecord, check_key_name};
-use wire::mds_api::{KeyRequest, KeyUser, MdsReply, MdsRequest};
-use wire::{Feature, FileId};
+use wire::mds_api::KeyUser;
 
 /// `destroy` names so many files, and counts the others.
 const MAX_PATHS: u32 = 200;
@@ -55,8 +56,7 @@ pub fn key(context: &Context, action: Action) -> Outcome {
         check_key_name(name)?;
     }
     let (keyring, mut link) = (context.keyring()?, context.link()?);
-    link.resolve("/")?;
-    link.cluster_info().level.require(Feature::Encryption)?;
+    link.resolve("/")?; // No key is made or destroyed for a cluster that does not answer.
     match action {
         Action::Create { name } => create(context, &mut link, &keyring, &name),
         Action::List => list(context, &mut link, &keyring),
@@ -78,15 +78,11 @@ fn scan(
 ) -> Outcome {
     let mut next = Some(FileId(0));
     while let Some(after) = next {
-        let MdsReply::KeyUsers(page) =
-            link.ask(&KeyRequest::Users { name: name.map(Into::into), after, paths }.into())?
-        else {
-            return unexpected_answer();
-        };
+        let page = link.ask(ask::ListKeyUsers { name: name.map(Into::into), after, paths })?;
         (next, paths) = (page.next, paths.saturating_sub(page.users.len() as u32));
         let decoded =
             page.users.into_iter().map(|user| KeyRecord::decode(&user.record).map(|record| (user, record)));
-        take(link, decoded.collect::<Option<_>>().map_or_else(unexpected_answer, Ok)?)?;
+        take(link, decoded.collect::<Option<_>>().ok_or("the metadata server sent an invalid key record")?)?;
     }
     Ok(())
 }
@@ -210,8 +206,7 @@ fn list(context: &Context, link: &mut MdsLink, keyring: &Keyring) -> Outcome {
 /// A node that may not ask assumes so.
 fn has_other_hosts(link: &mut MdsLink) -> bool {
     let own = shards::host::host_name();
-    link.stat(&MdsRequest::ClusterStat)
-        .map_or(true, |stat| stat.clients.iter().any(|client| client.host != own))
+    link.ask(ask::GetClusterStat).map_or(true, |stat| stat.clients.iter().any(|client| client.host != own))
 }
 
 /// Invariant: no record is wrapped by a secret that a reboot of this host would lose.
@@ -298,7 +293,7 @@ fn rewrap_all(link: &mut MdsLink, name: &str, secrets: &Secrets) -> Outcome<u64>
         let new = old.map(|(user, record)| Ok((user.file, secrets.rewrap(record)?.encode())));
         let new: Vec<_> = new.collect::<Outcome<_>>()?;
         count += new.len() as u64;
-        if new.is_empty() { Ok(()) } else { Ok(link.ask(&KeyRequest::Rewrap(new).into()).map(drop)?) }
+        if new.is_empty() { Ok(()) } else { Ok(link.ask(ask::Rewrap { records: new })?) }
     })?;
     Ok(count)
 }

@@ -1,15 +1,16 @@
 //! The cluster's licence: `load-license`, `update-license`, `view-license`, `stat-license`. Also the functions of
 //! `pstorage-license`, the tool of those who make licences.
 
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use clap::Args;
 use shards::input::{self, TextFile};
 use shards::plural;
 use shards::text::{hex, parse_day, parse_size};
 use std::path::{Path, PathBuf};
+use wire::ask;
 use wire::auth::public_key;
 use wire::license::{License, SignedLicense, date, size_text};
-use wire::mds_api::{LicenseInfo, MdsReply, MdsRequest};
+use wire::mds_api::LicenseInfo;
 
 const DAY_S: u64 = 86_400;
 
@@ -43,7 +44,7 @@ pub fn load(context: &Context, given: &Given, renew: bool) -> Outcome {
     // Damaged licences are refused without asking the cluster.
     let signed = crate::typed::license(&given.file()?)?;
     let (text, license) = (signed.text().into(), signed.license);
-    context.link()?.ask(&MdsRequest::LoadLicense { text, renew })?;
+    context.link()?.ask(ask::LoadLicense { text, renew })?;
     let status = info(context)?.status;
     if !status.lets_grow() {
         eprintln!("pstorage: the license is {}", status.explained());
@@ -54,10 +55,7 @@ pub fn load(context: &Context, given: &Given, renew: bool) -> Outcome {
 }
 
 fn info(context: &Context) -> Outcome<LicenseInfo> {
-    match context.link()?.ask(&MdsRequest::GetLicense)? {
-        MdsReply::License(info) => Ok(*info),
-        _ => unexpected_answer(),
-    }
+    Ok(context.link()?.ask(ask::GetLicense)?)
 }
 
 fn days(seconds: u64) -> String {

@@ -27,8 +27,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use volumed::control;
+use wire::ask;
 use wire::auth::{PasswordDigest, PasswordSalt};
-use wire::mds_api::{CsStatus, MdsRequest};
+use wire::mds_api::CsStatus;
 use wire::{MdsId, ROOT};
 
 pub const CLUSTER: &str = "local";
@@ -258,7 +259,7 @@ impl Cluster {
 
     /// The state of the cluster. Does not wait for servers that don't answer.
     fn stat(&self) -> Outcome<Box<wire::mds_api::ClusterStat>> {
-        Ok(self.context.link()?.hasty().stat(&MdsRequest::ListServices)?)
+        Ok(self.context.link()?.hasty().ask(ask::ListServices)?)
     }
 
     /// Waits until `ready`. Fails if one of the watched services ends.
@@ -498,8 +499,12 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         // All servers are on one host: only disks can fail independently.
         let attributes = [("replicas", format!("{normal}:{minimum}")), ("failure-domain", "disk".into())];
         for (name, value) in attributes {
-            let request = MdsRequest::SetPolicy { file: ROOT, name: name.into(), value, recursive: false };
-            c.context.link()?.ask(&request)?;
+            c.context.link()?.ask(ask::SetPolicy {
+                file: ROOT,
+                name: name.into(),
+                value,
+                recursive: false,
+            })?;
         }
     } else {
         let stat = c.stat()?;

@@ -1,15 +1,13 @@
 //! `maintenance`: takes a host out of service for a while, without a rebuild.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, parse_id, tables, unexpected_answer};
+use crate::{Context, Outcome, parse_id, tables};
 use serde_json::json;
 use shards::plural;
 use std::time::Duration;
-use wire::mds_api::{
-    HostMaintenance, HostReply, HostRequest, HostService, MAX_MAINTENANCE_S, MaintenanceRequest, MdsReply,
-    MdsRequest,
-};
-use wire::{Feature, MdsId};
+use wire::MdsId;
+use wire::ask;
+use wire::mds_api::{HostMaintenance, HostService, MAX_MAINTENANCE_S};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
@@ -56,12 +54,11 @@ pub fn maintenance(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Start { host, duration_s, mds, force, dry_run } => {
             let mds: Vec<MdsId> = mds.into_iter().map(|id| MdsId(id.into())).collect();
-            let (has_servers, services) = ask_services(&mut link, &host, &mds)?;
+            let ask::Services { has_servers, services } =
+                link.ask(ask::HostServices { host: host.clone(), mds: mds.clone() })?;
             let is_client_only = !has_servers && !services.is_empty();
-            let check = MaintenanceRequest::Check { host: host.clone(), mds: mds.clone() };
-            let checked =
-                if is_client_only { Some(without_servers(&host)) } else { ask(&mut link, check)?.pop() };
-            let Some(mut checked) = checked else { return unexpected_answer() };
+            let check = ask::CheckMaintenance { host: host.clone(), mds: mds.clone() };
+            let mut checked = if is_client_only { without_servers(&host) } else { link.ask(check)? };
             let remedy = match checked.risks.is_empty() {
                 true => "Move its guests and targets to other hosts, or stop them",
                 false => "Wait until the cluster has recovered",
@@ -77,47 +74,20 @@ pub fn maintenance(context: &Context, action: Action) -> Outcome {
             if !context.json {
                 println!("{verdict}");
             }
-            ask(&mut link, MaintenanceRequest::Start { host: host.clone(), mds, duration_s, force })?;
+            link.ask(ask::StartMaintenance { host: host.clone(), mds, duration_s, force })?;
             await_ready(context, &mut link, &host, &services, force)
         }
         Action::Stop { host, force } => {
-            ask(&mut link, MaintenanceRequest::Stop { host: host.clone(), force })?;
+            link.ask(ask::StopMaintenance { host: host.clone(), force })?;
             context.tell(
                 json!({ "host": host }),
                 &format!("{host} is back in service. Its replicas are catching up."),
             )
         }
         Action::List => {
-            let hosts = ask(&mut link, MaintenanceRequest::List)?;
+            let hosts = link.ask(ask::ListMaintenance)?;
             context.tell_page(json!({ "hosts": hosts }), &list(&hosts))
         }
-    }
-}
-
-pub(super) fn ask(link: &mut MdsLink, request: MaintenanceRequest) -> Outcome<Vec<HostMaintenance>> {
-    match link.ask(&MdsRequest::Maintenance(Box::new(request)))? {
-        MdsReply::Maintenance(hosts) => Ok(hosts),
-        MdsReply::Done => Ok(Vec::new()),
-        _ => unexpected_answer(),
-    }
-}
-
-/// Whether the host has servers, and its clients. A cluster that is not finalized does not tell the latter.
-pub(super) fn ask_services(
-    link: &mut MdsLink,
-    host: &str,
-    mds: &[MdsId],
-) -> Outcome<(bool, Vec<HostService>)> {
-    link.ask(&MdsRequest::GetConfig)?; // Any answer has the level.
-    if !link.cluster_info().level.has(Feature::HostServices) {
-        return Ok((true, Vec::new()));
-    }
-    match link.ask(&HostRequest::Services { host: host.into(), mds: mds.to_vec() }.into())? {
-        MdsReply::Hosts(reply) => match *reply {
-            HostReply::Services { has_servers, services } => Ok((has_servers, services)),
-            _ => unexpected_answer(),
-        },
-        _ => unexpected_answer(),
     }
 }
 
@@ -171,7 +141,7 @@ fn await_ready(
     force: bool,
 ) -> Outcome {
     loop {
-        let host = ask(link, MaintenanceRequest::List)?.into_iter().find(|host| host.host == name);
+        let host = link.ask(ask::ListMaintenance)?.into_iter().find(|host| host.host == name);
         match host.ok_or_else(|| format!("the maintenance of {name} has ended before the host was ready"))? {
             host if !host.is_ready => std::thread::sleep(POLL_EVERY),
             // Another server has failed since the check.

@@ -1,7 +1,7 @@
 //! `make-cs`, and what other commands that make or change servers have in common with it.
 
 use super::{advise, cores, services};
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use discovery::Method;
 use engine::control::{CacheControl, CsControl};
 use shards::host::random_hex;
@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::ask;
 
 /// Refuses a directory on a disk that is not mounted: what is made there would be on the disk below.
 pub fn check_mounted(dir: &Path) -> Outcome {
@@ -261,8 +261,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         for path in cache_files(&control).chain(journals) {
             let _ = std::fs::remove_file(path); // Not all of them were made.
         }
-        let after = match link.ask(&MdsRequest::RemoveCs { cs, force: true }) {
-            Ok(_) => "No chunk server was created".to_string(),
+        let after = match link.ask(ask::RemoveCs { cs, force: true }) {
+            Ok(()) => "No chunk server was created".to_string(),
             Err(e) => {
                 format!("CS#{cs} is still a member of the cluster: remove it with 'rm-cs -f {cs}' ({e})")
             }
@@ -286,10 +286,7 @@ fn stored_nonce(path: &Path) -> std::io::Result<[u8; 16]> {
 
 /// The number of a new chunk server. The same nonce gets the same number.
 pub(super) fn ask_number(link: &mut crate::mds_link::MdsLink, nonce: [u8; 16]) -> Outcome<wire::CsId> {
-    match link.ask(&MdsRequest::NewCs { host: shards::host::host_name(), nonce })? {
-        MdsReply::NewCs { cs } => Ok(cs),
-        _ => unexpected_answer(),
-    }
+    Ok(link.ask(ask::NewCs { host: shards::host::host_name(), nonce })?)
 }
 
 /// Takes the journals' space on the SSD now, so that neither the next server nor a copy of map pages counts on it.

@@ -3,7 +3,7 @@
 use super::make::{check_ip, check_mounted, tell_made};
 use super::services;
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use indicatif::ProgressBar;
 use mds::control::{MdsControl, MdsPeer};
 use shards::host::random_hex;
@@ -13,8 +13,8 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use wire::MdsId;
+use wire::ask;
 use wire::auth::Authority;
-use wire::mds_api::{MdsReply, MdsRequest};
 
 /// How long to look for another cluster of the same name: long enough for DNS and multicast DNS that work.
 const LOOK_AROUND: Duration = Duration::from_secs(1);
@@ -160,16 +160,13 @@ pub(super) fn create_added_mds(
     mds::control::KIND.make_ready(dir)?;
     let mut link = context.link_by(bootstrap)?;
     let mut others = link.members()?;
-    if is_witness {
-        link.cluster_info().level.require(wire::Feature::Sites)?;
-    }
     let id = add_member(&mut link, &others, addr, raft_addr)?;
     if let Some(max_count) = max_count {
         // The numbers tell hosts that join at the same time who was first.
         others = link.members()?.into_iter().filter(|member| member.id != id).collect();
         // A node with the role mds alone may not withdraw, and keeps its server.
         if others.iter().filter(|member| member.id < id).count() >= max_count
-            && link.ask(&MdsRequest::RemoveMds { id }).is_ok()
+            && link.ask(ask::RemoveMds { id }).is_ok()
         {
             let _ = std::fs::remove_dir(dir); // An empty directory does no harm.
             return Ok(None);
@@ -179,8 +176,8 @@ pub(super) fn create_added_mds(
         .with_cluster_info(link.cluster_info());
     let control = MdsControl { witness: is_witness, ..control };
     if let Err(why) = mds::control::create(dir, &control, None) {
-        let after = match link.ask(&MdsRequest::RemoveMds { id }) {
-            Ok(_) => "The cluster was not changed".to_string(),
+        let after = match link.ask(ask::RemoveMds { id }) {
+            Ok(()) => "The cluster was not changed".to_string(),
             Err(e) => {
                 format!("MDS#{id} is still a member of the cluster: remove it with 'rm-mds {id}' ({e})")
             }
@@ -201,9 +198,8 @@ fn add_member(
     raft_addr: SocketAddr,
 ) -> Outcome<MdsId> {
     let number = |members: &[MdsPeer]| members.iter().find(|m| m.addr == addr).map(|m| m.id);
-    match link.ask(&MdsRequest::AddMds { addr, raft_addr }) {
-        Ok(MdsReply::Mds { id }) => Ok(id),
-        Ok(_) => unexpected_answer(),
+    match link.ask(ask::AddMds { addr, raft_addr }) {
+        Ok(id) => Ok(id),
         // If an answer is lost, the request is repeated, and refused because the server is a member by then.
         Err(why) if number(others).is_some() => Err(why.into()),
         Err(why) => link.members().ok().and_then(|members| number(&members)).ok_or(why.into()),
@@ -213,7 +209,7 @@ fn add_member(
 pub fn rm_mds(context: &Context, id: u32, dry_run: bool, consent: crate::Consent) -> Outcome {
     let mds = MdsId(id.into());
     if dry_run {
-        context.link()?.ask(&MdsRequest::MayRemoveMds { id: mds })?;
+        context.link()?.ask(ask::MayRemoveMds { id: mds })?;
         let sentence =
             format!("MDS#{id} can be removed: the remaining servers have a quorum. Nothing was changed.");
         return context.tell(serde_json::json!({ "mds": id, "dry_run": true }), &sentence);
@@ -223,7 +219,7 @@ pub fn rm_mds(context: &Context, id: u32, dry_run: bool, consent: crate::Consent
         let left = shards::plural(stat.mds.len() - 1, "metadata server");
         consent.ask(&format!("Remove MDS#{id} for good? That leaves {left}."))?;
     }
-    context.link()?.ask(&MdsRequest::RemoveMds { id: mds })?;
+    context.link()?.ask(ask::RemoveMds { id: mds })?;
     let (gone, others): (Vec<_>, Vec<_>) = stat.mds.iter().partition(|server| server.mds == mds);
     let ended = gone.first().is_some_and(|m| {
         // One that is away does not learn of its removal.

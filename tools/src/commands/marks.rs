@@ -1,11 +1,12 @@
 //! `marks` and `accept`: the files whose contents are in doubt after a recovery or a salvage.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, Paths, print_json, unexpected_answer};
+use crate::{Context, Outcome, Paths, print_json};
 use serde_json::{Value, json};
 use shards::plural;
 use wire::FileId;
-use wire::mds_api::{MARKS_PER_PAGE, MarkRequest, MarkedFile, MdsReply, MdsRequest, doubt};
+use wire::ask;
+use wire::mds_api::{MARKS_PER_PAGE, MarkedFile, doubt};
 
 #[derive(clap::Args)]
 pub struct ListArguments {
@@ -34,11 +35,7 @@ pub fn list(link: &mut MdsLink, path: &str) -> Outcome<Vec<MarkedFile>> {
     let (top, mut all) = (link.resolve(path)?.file, Vec::<MarkedFile>::new());
     loop {
         let after = all.last().map_or(FileId(0), |last| last.file);
-        let MdsReply::Marks(page) =
-            link.ask(&MdsRequest::Marks(Box::new(MarkRequest::List { top, after })))?
-        else {
-            return unexpected_answer();
-        };
+        let page = link.ask(ask::ListMarks { top, after })?;
         let is_last = page.len() < MARKS_PER_PAGE;
         all.extend(page);
         if is_last {
@@ -105,8 +102,8 @@ pub fn accept(context: &Context, arguments: &AcceptArguments) -> Outcome {
             .ask(&format!("Accept {files} at {path} for good? Nothing tells of their doubts afterwards."))?;
     }
     for page in accepted.chunks(MARKS_PER_PAGE) {
-        let request = MarkRequest::Accept { files: page.iter().map(|marked| marked.file).collect() };
-        link.ask(&MdsRequest::Marks(Box::new(request))).map_err(|why| format!("{path}: {why}"))?;
+        let request = ask::AcceptMarks { files: page.iter().map(|marked| marked.file).collect() };
+        link.ask(request).map_err(|why| format!("{path}: {why}"))?;
     }
     if context.json {
         return print_json(&json!({ "accepted": to_json(&accepted), "left": to_json(&left) }));

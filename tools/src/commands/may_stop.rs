@@ -1,20 +1,16 @@
 //! `may-stop`: whether the cluster can spare servers of this host. The package asks before it restarts one, and
 //! `pstorage-shutdown.service` before the host goes down (docs/internals/hosts.md).
 
-use super::health::ask_with_stat;
 use super::services;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
-use health::Code;
 use serde_json::json;
-use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use wire::mds_api::{
-    ClientInfo, ClusterStat, CsStatus, Health, HostReply, HostRequest, MdsReply, MdsRequest,
-};
-use wire::{CsId, Feature, MdsId};
+use wire::ask;
+use wire::mds_api::{ClientInfo, CsStatus};
+use wire::{CsId, MdsId};
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// Clients without open files get this long to unmount, for which they need a master.
@@ -71,7 +67,7 @@ pub fn may_stop(context: &Context, arguments: &Arguments) -> Outcome {
 
 fn find_room(context: &Context, room: &str) -> Outcome<BTreeMap<String, Servers>> {
     let mut link = context.link()?;
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let stat = link.ask(ask::GetClusterStat)?;
     let is_there = |location: &str| !room.is_empty() && mds::state::room_of(location) == room;
     let cs = || stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped && is_there(&cs.location));
     let places = admin::sites::ask(&mut link, false).map(|sites| sites.mds).unwrap_or_default();
@@ -128,9 +124,8 @@ fn await_leave(
     let (mut used_at, mut told) = (Instant::now(), String::new());
     loop {
         // An error comes only after the time of several elections.
-        let looked = link
-            .stat(&MdsRequest::ClusterStat)
-            .and_then(|stat| Ok((risks(&mut link, &host, servers)?, stat)));
+        let looked =
+            link.ask(ask::GetClusterStat).and_then(|stat| Ok((risks(&mut link, &host, servers)?, stat)));
         let why = match looked {
             Ok((risks, _)) if risks.is_empty() => return Ok("it can spare them"),
             Ok((risks, stat)) if or_unused => {
@@ -168,82 +163,5 @@ fn hosts_of<'a>(clients: impl Iterator<Item = &'a ClientInfo>) -> String {
 }
 
 pub(super) fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> admin::Result<Vec<String>> {
-    if !link.cluster_info().level.has(Feature::HostServices) {
-        let (stat, health) = ask_with_stat(link)?;
-        return Ok(risks_by_counts(&stat, &health, servers));
-    }
-    let request =
-        HostRequest::MayStop { host: host.into(), cs: servers.cs.clone(), mds: servers.mds.clone() };
-    match link.ask(&request.into())? {
-        MdsReply::Hosts(reply) => match *reply {
-            HostReply::Risks(risks) => Ok(risks),
-            _ => Err(admin::Error::UnexpectedReply),
-        },
-        _ => Err(admin::Error::UnexpectedReply),
-    }
-}
-
-/// Before `upgrade --finalize` only the totals of `stat` are known, so any chunk that lacks a replica counts.
-fn risks_by_counts(stat: &ClusterStat, health: &Health, servers: &Servers) -> Vec<String> {
-    let mut risks = Vec::new();
-    let voters = || stat.mds.iter().filter(|mds| mds.voter);
-    let left = voters().filter(|mds| mds.available && !servers.mds.contains(&mds.mds)).count();
-    if 2 * left <= voters().count() {
-        risks.push(format!(
-            "the metadata servers would have no quorum ({left} of {} remain)",
-            voters().count()
-        ));
-    }
-    let holders = || stat.cs.iter().filter(|cs| cs.replicas > 0);
-    if holders().all(|cs| !servers.cs.contains(&cs.cs)) {
-        return risks;
-    }
-    let (chunks, policy) = (&stat.chunks, &stat.default_policy);
-    if stat.status == "unknown" || health.conditions.iter().any(|c| c.code == Code::HealthUnknown.name()) {
-        risks.push("the master is still counting the chunks".into());
-    } else if let Some(down) = holders().find(|cs| cs.status == CsStatus::Inactive) {
-        risks.push(format!("CS#{} is down", down.cs));
-    } else if chunks.healthy < chunks.total {
-        risks.push(format!(
-            "{} would be at risk, as not healthy",
-            plural(chunks.total - chunks.healthy, "chunk")
-        ));
-    } else if chunks.unique > 0 {
-        risks.push(format!("{} may have no other replica", plural(chunks.unique, "chunk")));
-    } else if policy.normal <= policy.minimum {
-        risks.push(format!("writes would stop with replicas={}:{}", policy.normal, policy.minimum));
-    }
-    risks
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_cluster_that_is_not_finalized_spares_a_server_only_if_nothing_else_is_missing() {
-        let risks = |change: fn(&mut ClusterStat), cs: &[u32], mds: &[u64]| {
-            let mut stat = crate::sample::cluster(3);
-            (stat.default_policy.normal, stat.default_policy.minimum) = (3, 2);
-            stat.chunks = wire::mds_api::ChunkCounts { total: 9, healthy: 9, ..Default::default() };
-            stat.cs.iter_mut().for_each(|cs| (cs.status, cs.replicas) = (CsStatus::Active, 9));
-            stat.mds.iter_mut().for_each(|mds| (mds.available, mds.voter) = (true, true));
-            change(&mut stat);
-            let servers = Servers {
-                cs: cs.iter().copied().map(CsId).collect(),
-                mds: mds.iter().copied().map(MdsId).collect(),
-            };
-            let health = Health { status: stat.status.clone(), conditions: Vec::new() };
-            risks_by_counts(&stat, &health, &servers).join("; ")
-        };
-        assert_eq!(risks(|_| {}, &[1], &[1]), "");
-        assert!(risks(|stat| stat.mds[2].available = false, &[], &[1]).contains("1 of 3 remain"));
-        assert_eq!(risks(|stat| stat.mds[2].available = false, &[1], &[]), "");
-        assert_eq!(risks(|stat| stat.cs[2].status = CsStatus::Inactive, &[1], &[]), "CS#3 is down");
-        assert_eq!(risks(|stat| stat.cs[2].status = CsStatus::Inactive, &[], &[1]), "");
-        assert!(risks(|stat| stat.chunks.healthy = 7, &[1], &[]).starts_with("2 chunks"));
-        assert!(risks(|stat| stat.chunks.unique = 1, &[1], &[]).contains("no other replica"));
-        assert!(risks(|stat| stat.default_policy.minimum = 3, &[1], &[]).contains("3:3"));
-        assert_eq!(risks(|stat| (stat.chunks.unique, stat.cs[0].replicas) = (1, 0), &[1], &[]), "");
-    }
+    link.ask(ask::MayStop { host: host.into(), cs: servers.cs.clone(), mds: servers.mds.clone() })
 }

@@ -22,7 +22,6 @@ pub fn show_changes(
     changes: &[Change],
 ) -> Outcome {
     for change in changes {
-        change.check_level(link)?;
         let Known { name, show, .. } = change.property();
         let now = of(link, file)?.into_iter().find(|property| property.name == *name);
         let now = now.map_or(format!("{name}={NONE}"), |property| line(&property));

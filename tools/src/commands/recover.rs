@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use wire::auth::Credentials;
-use wire::{ClusterId, Feature, MdsId};
+use wire::{ClusterId, MdsId};
 
 /// A killed server holds its lock a moment longer than it is visible.
 pub(super) const LOCK_WITHIN: Duration = Duration::from_secs(2);
@@ -268,12 +268,12 @@ fn facts_of(cluster: &str, dir: &Path, copy: &MetadataCopy, archive: Value) -> V
 }
 
 fn level_note(copy: &MetadataCopy) -> Option<String> {
-    let (level, needed) = (copy.state.level(), Feature::Recovery.level());
-    (level < needed).then(|| {
-        format!(
-            "The recovery raises the feature level from {level} to {needed}: all chunk servers and clients must run this \
-             release."
-        )
+    let (level, oldest) = (copy.state.level(), wire::FeatureLevel::OLDEST);
+    (level < oldest).then(|| {
+    format!(
+        "The recovery raises the feature level from {level} to {oldest}: all chunk servers and clients must run this \
+         release."
+    )
     })
 }
 

@@ -3,11 +3,11 @@
 use super::marks;
 use super::recover::time_text;
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, print_json, unexpected_answer};
+use crate::{Context, Outcome, print_json};
 use serde_json::json;
 use std::time::{Duration, Instant};
 use wire::FileId;
-use wire::mds_api::{MarkRequest, MdsReply, MdsRequest};
+use wire::ask;
 use wire::recovery::{RecoveryStat, change};
 
 /// How long running chunk servers get to find a new master and list their chunks, and how often to ask.
@@ -38,10 +38,7 @@ fn words(changes: u8) -> Vec<&'static str> {
 
 /// With all its files.
 fn ask(link: &mut MdsLink) -> Outcome<Option<RecoveryStat>> {
-    let mut page = |after| match link.ask(&MdsRequest::Recovery { after })? {
-        MdsReply::Recovery(stat) => Ok(stat.map(|stat| *stat)),
-        _ => unexpected_answer(),
-    };
+    let mut page = |after| link.ask(ask::GetRecovery { after }).map(|stat| stat.map(|stat| *stat));
     let Some(mut stat) = page(FileId(0))? else { return Ok(None) };
     while let Some(after) = stat.next {
         let Some(more) = page(after)? else { return Ok(None) };
@@ -71,16 +68,12 @@ pub fn recovery(context: &Context, finish: bool, consent: crate::Consent) -> Out
     let Some(stat) = stat? else {
         return context.tell(json!({ "open": false }), "No recovery is in progress.");
     };
-    // A master of 0.6 marks nothing, and has no /lost+found.
-    let keeps_doubts =
-        !link.master_is_older_than(&MdsRequest::Marks(Box::new(MarkRequest::Accept { files: Vec::new() })));
-    let fate = if keeps_doubts { "are kept in /lost+found" } else { "the end of the recovery deletes" };
     if finish {
         consent.ask("End the recovery? Its list of files that may have changed is forgotten.")?;
-        link.ask(&MdsRequest::FinishRecovery)?;
+        link.ask(ask::FinishRecovery)?;
     }
-    let marked = if keeps_doubts { marks::list(&mut link, "/")? } else { Vec::new() };
-    let unknown = format!("Unknown chunks: {}, which {fate}", stat.unknown_chunks);
+    let marked = marks::list(&mut link, "/")?;
+    let unknown = format!("Unknown chunks: {}, which are kept in /lost+found", stat.unknown_chunks);
     let advice = if marked.is_empty() { "" } else { ". See 'pstorage marks', then 'pstorage accept PATH'" };
     let doubts = format!("Marked files: {}{advice}", marked.len());
     if finish {

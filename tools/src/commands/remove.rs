@@ -1,12 +1,13 @@
 //! `rm-cs`: removes a chunk server, or ends a removal.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, parse_id, unexpected_answer};
+use crate::{Context, Outcome, parse_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use shards::plural;
 use std::time::Duration;
 use wire::CsId;
-use wire::mds_api::{MdsReply, MdsRequest, RemovalStat};
+use wire::ask;
+use wire::mds_api::RemovalStat;
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
@@ -38,7 +39,7 @@ pub fn rm_cs(context: &Context, arguments: &Arguments) -> Outcome {
     }
     let mut link = context.link()?;
     if arguments.dry_run {
-        link.ask(&MdsRequest::MayRemoveCs { cs, force })?;
+        link.ask(ask::MayRemoveCs { cs, force })?;
         let stat = removal(&mut link, cs)?;
         if context.json {
             return print_line(&stat);
@@ -63,7 +64,7 @@ pub fn rm_cs(context: &Context, arguments: &Arguments) -> Outcome {
             format!("Drop CS#{cs} at once? Its data has less redundancy until it is rebuilt elsewhere.");
         arguments.consent.ask(&question)?;
     }
-    link.ask(&MdsRequest::RemoveCs { cs, force })?;
+    link.ask(ask::RemoveCs { cs, force })?;
     if arguments.wait {
         wait(context, &mut link, cs)?;
     }
@@ -88,7 +89,7 @@ pub fn rm_cs(context: &Context, arguments: &Arguments) -> Outcome {
 
 fn cancel(context: &Context, cs: CsId) -> Outcome {
     let mut link = context.link()?;
-    link.ask(&MdsRequest::CancelRemoval { cs })?;
+    link.ask(ask::CancelRemoval { cs })?;
     let stat = removal(&mut link, cs)?;
     if context.json {
         return print_line(&stat);
@@ -101,10 +102,7 @@ fn cancel(context: &Context, cs: CsId) -> Outcome {
 }
 
 fn removal(link: &mut MdsLink, cs: CsId) -> Outcome<RemovalStat> {
-    match link.ask(&MdsRequest::RemovalStat { cs })? {
-        MdsReply::Removal(stat) => Ok(stat),
-        _ => unexpected_answer(),
-    }
+    Ok(link.ask(ask::GetRemovalStat { cs })?)
 }
 
 /// A progress bar, or with --json a line for every change, until the server has been removed.

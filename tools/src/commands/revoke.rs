@@ -1,10 +1,11 @@
 //! `revoke`: takes the leases of files away from clients.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use std::time::Duration;
 use wire::FileId;
-use wire::mds_api::{FileKind, MdsReply, MdsRequest};
+use wire::ask;
+use wire::mds_api::FileKind;
 
 /// How often `revoke` looks whether the holders have stopped.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -29,13 +30,13 @@ pub fn revoke(context: &Context, path: &str, recursive: bool, consent: crate::Co
     // Revoke all first: their timeouts then run at the same time.
     let mut waiting = Vec::new();
     for file in files {
-        waiting.push((file, link.ask(&MdsRequest::Revoke { file })?));
+        waiting.push((file, link.ask(ask::Revoke { file })?));
     }
-    for (file, mut reply) in waiting {
+    for (file, mut leases) in waiting {
         // Ask only about these leases: somebody else may have opened the file meanwhile.
-        while let MdsReply::Revoking { leases } = reply {
+        while !leases.is_empty() {
             std::thread::sleep(LOOK_EVERY);
-            reply = link.ask(&MdsRequest::RevokeStat { file, leases })?;
+            leases = link.ask(ask::RevokeStat { file, leases })?;
         }
     }
     let sentence = format!("The leases of {path} are revoked, and their holders have stopped.");
@@ -46,10 +47,7 @@ pub fn revoke(context: &Context, path: &str, recursive: bool, consent: crate::Co
 fn files_below(link: &mut MdsLink, top: FileId) -> Outcome<Vec<FileId>> {
     let (mut files, mut directories) = (Vec::new(), vec![(top, String::new())]);
     while let Some((directory, after)) = directories.pop() {
-        let request = MdsRequest::ReadDir { directory, after, limit: 1000 };
-        let MdsReply::Entries { entries, more } = link.ask(&request)? else {
-            return unexpected_answer();
-        };
+        let (entries, more) = link.ask(ask::ReadDir { directory, after, limit: 1000 })?;
         if let Some(last) = entries.last().filter(|_| more) {
             directories.push((directory, last.name.clone()));
         }

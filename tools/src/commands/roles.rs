@@ -7,10 +7,11 @@ use crate::{Context, Outcome, Paths, parse_id};
 use serde_json::{Value, json};
 use shards::input;
 use shards::output::one_line;
-use wire::mds_api::{FileKind, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
+use wire::ask;
+use wire::mds_api::{FileKind, RightsChange, RightsInfo, RightsList};
 use wire::rights::{Rights, Roles};
 use wire::token::{Token, TokenId};
-use wire::{CsId, Feature, MdsId, NodeId, ROOT};
+use wire::{CsId, MdsId, NodeId, ROOT};
 
 const MAX_LIFETIME_S: u64 = 10 * 366 * 86_400;
 
@@ -118,39 +119,25 @@ pub fn with_rights(mut object: Value, info: &RightsInfo) -> Value {
 }
 
 /// The rights of a node, as a list has them.
-pub fn of_node(list: Option<&RightsList>, node: NodeId) -> RightsInfo {
-    let found = list.and_then(|list| list.nodes.iter().find(|(known, _)| *known == node));
+pub fn of_node(list: &RightsList, node: NodeId) -> RightsInfo {
+    let found = list.nodes.iter().find(|(known, _)| *known == node);
     found.map_or(RightsInfo { rights: Rights::ALL, path: Some("/".into()) }, |(_, info)| info.clone())
 }
 
-/// `None` below feature level 3, where every node has all rights.
-pub fn ask_list(link: &mut MdsLink, request: RightsRequest) -> admin::Result<Option<Box<RightsList>>> {
-    match link.ask(&MdsRequest::Rights(Box::new(request))) {
-        Ok(MdsReply::Rights(list)) => Ok(Some(list)),
-        Ok(_) => Err(admin::Error::UnexpectedReply),
-        Err(_) if link.has_answered_below(Feature::NodeRights.level()) => Ok(None),
-        Err(why) => Err(why),
-    }
-}
-
 /// The connection for a command that changes rights, and the rights that there are.
-fn link_for(context: &Context, command: &str) -> Outcome<(MdsLink, Box<RightsList>)> {
+fn link_for_changes(context: &Context) -> Outcome<(MdsLink, RightsList)> {
     let mut link = context.link()?.sealed();
-    match ask_list(&mut link, RightsRequest::List)? {
-        Some(list) => Ok((link, list)),
-        None => {
-            Err(wire::level::needs_level(command, Feature::NodeRights.level(), link.cluster_info().level))
-        }
-    }
+    let list = link.ask(ask::ListRights)?;
+    Ok((link, list))
 }
 
 fn change(link: &mut MdsLink, change: RightsChange) -> Outcome {
-    Ok(link.ask(&MdsRequest::Rights(Box::new(RightsRequest::Change(change)))).map(drop)?)
+    Ok(link.ask(ask::ChangeRights { change })?)
 }
 
 /// Standard output gets the token alone, so that it can go into a file or a pipe.
 pub fn make_token(context: &Context, arguments: &MakeToken) -> Outcome {
-    let (mut link, _) = link_for(context, "make-token")?;
+    let (mut link, _) = link_for_changes(context)?;
     let granted = arguments.granted.resolve(&mut link)?;
     let token = create_token(&mut link, granted.rights, arguments.expires, arguments.uses.unwrap_or(0))?;
     let id = token.id;
@@ -178,7 +165,7 @@ pub(super) fn join_text(context: &Context, link: &mut MdsLink, token: Token) -> 
 }
 
 pub fn list_tokens(context: &Context) -> Outcome {
-    let (_, list) = link_for(context, "list-tokens")?;
+    let (_, list) = link_for_changes(context)?;
     let mut rows = table(&["TOKEN", "STATE", "EXPIRES", "NODES", "ROLE"]);
     let mut objects = Vec::new();
     for token in &list.tokens {
@@ -212,7 +199,7 @@ pub fn list_tokens(context: &Context) -> Outcome {
 
 pub fn revoke_token(context: &Context, token: &str, consent: crate::Consent) -> Outcome {
     let id = JoinToken::parse(token).map(|join| join.token.id).or_else(|_| TokenId::parse(token))?;
-    let (mut link, list) = link_for(context, "revoke-token")?;
+    let (mut link, list) = link_for_changes(context)?;
     let found = list.tokens.iter().find(|token| token.id == id);
     let found = found.ok_or_else(|| format!("there is no token {id}: list-tokens lists the tokens"))?;
     consent.ask(&format!("Revoke the token {id} for good?"))?;
@@ -232,7 +219,7 @@ pub fn revoke_token(context: &Context, token: &str, consent: crate::Consent) -> 
 }
 
 pub fn set_role(context: &Context, arguments: &SetRole) -> Outcome {
-    let (mut link, _) = link_for(context, "set-role")?;
+    let (mut link, _) = link_for_changes(context)?;
     let granted = arguments.granted.resolve(&mut link)?;
     let (rights, words) = (granted.rights, in_words(&granted));
     let cs: Vec<CsId> = arguments.cs.iter().copied().map(CsId).collect();
@@ -259,14 +246,14 @@ pub fn set_role(context: &Context, arguments: &SetRole) -> Outcome {
 /// Also stores this node's certificate if it has changed: no other command does that for a new role.
 pub fn show_role(context: &Context) -> Outcome {
     let mut link = context.link()?;
-    let list = ask_list(&mut link, RightsRequest::Own)?;
+    let list = link.ask(ask::OwnRights)?;
     let Some(node) = link.node() else {
         let sentence =
             format!("Cluster '{}' has no password: every node has all rights.", context.cluster()?);
-        return context.tell(with_rights(json!({ "node": null }), &of_node(None, NodeId(0))), &sentence);
+        return context.tell(with_rights(json!({ "node": null }), &of_node(&list, NodeId(0))), &sentence);
     };
     link.fetch_certificate();
-    let own = of_node(list.as_deref(), node);
+    let own = of_node(&list, node);
     context
         .tell(with_rights(json!({ "node": node }), &own), &format!("This is node {node}: {}", in_words(&own)))
 }

@@ -13,10 +13,10 @@ use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use wire::CsId;
 use wire::archive::{GenerationHead, MAX_TRANSFER_BYTES, SLOTS};
 use wire::auth::Credentials;
 use wire::rights::Roles;
-use wire::{CsId, Feature};
 
 /// More servers are counted, not named.
 const MAX_NAMED: usize = 8;
@@ -172,13 +172,12 @@ impl<'a> ArchiveReader<'a> {
             .iter()
             .map(|(cs, why)| format!("CS#{cs} has a newer archive, but {why}."))
             .collect();
-        let has_archive = copy.state.level().has(Feature::MetadataArchive);
-        if has_archive && fetched.answered.is_empty() && !fetched.missing.is_empty() {
+        if fetched.answered.is_empty() && !fetched.missing.is_empty() {
             notes.push(format!(
                 "The archive was not read, so later changes are missing: {}.",
                 silence(fetched, addr)
             ));
-        } else if has_archive && !fetched.missing.is_empty() {
+        } else if !fetched.missing.is_empty() {
             notes.push(format!(
                 "These have not answered, and may hold a newer archive: {}.",
                 named(&fetched.missing)
@@ -241,9 +240,7 @@ fn why_nothing(fetched: &Fetched, addr: SocketAddr) -> String {
         }
         None if fetched.answered.is_empty() => silence(fetched, addr),
         None if fetched.missing.is_empty() => {
-            "no chunk server has an archive of the metadata. A cluster keeps one \
-                                               after 'upgrade --finalize', unless mds.archive.copies is 0"
-                .into()
+            "no chunk server has an archive of the metadata. A cluster keeps one unless mds.archive.copies is 0".into()
         }
         None => format!(
             "no chunk server that answers has an archive of the metadata: start {}",

@@ -6,7 +6,8 @@ use serde_json::json;
 use shards::host::host_name;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use wire::mds_api::{FenceRequest, HostRequest, SiteStat, SiteState, SitesStat};
+use wire::ask;
+use wire::mds_api::{SiteStat, SiteState, SitesStat};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 const DECIDED_WITHIN: Duration = Duration::from_secs(10);
@@ -69,7 +70,7 @@ pub(super) fn fence(context: &Context, room: &str, force: bool) -> Outcome {
     // A fenced host can't begin a fence.
     hosts.sort_by_key(|host| host.eq_ignore_ascii_case(&by));
     for host in &hosts {
-        link.ask(&FenceRequest::Fence { host: host.clone(), by: by.clone(), force: true }.into())?;
+        link.ask(ask::Fence { host: host.clone(), by: by.clone(), force: true })?;
     }
     let mut fenced = Vec::new();
     for host in &site.hosts {
@@ -126,7 +127,7 @@ pub(super) fn set_witness(context: &Context, server: &str, is_witness: bool) -> 
         }
         _ => return Err(format!("{server} has several metadata servers: name one by its number")),
     };
-    link.ask(&HostRequest::SetWitness { mds, is_witness }.into())?;
+    link.ask(ask::SetWitness { mds, is_witness })?;
     let sentence = format!("MDS#{mds} is {} witness.", if is_witness { "a" } else { "no" });
     context.tell(json!({ "mds": mds, "witness": is_witness }), &sentence)
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use shards::plural;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use wire::{CsId, Feature, FileId};
+use wire::{CsId, FileId};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -23,7 +23,6 @@ pub struct Arguments {
 pub fn salvage(context: &Context, arguments: &Arguments) -> Outcome {
     let mut link = context.link()?;
     let top = link.resolve(&arguments.path)?.file;
-    link.cluster_info().level.require(Feature::Salvage)?;
     let unreadable = salvage::list(&mut link, top)?;
     let paths = salvage::paths_of(&mut link, &unreadable)?;
     let bar = transfer::progress_bar(unreadable.iter().map(salvage::length_of).sum());

@@ -13,7 +13,8 @@ use shards::predecessor::holder;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use wire::mds_api::{ClusterStat, MdsRequest};
+use wire::ask;
+use wire::mds_api::ClusterStat;
 
 pub use engine::host_list::FILE;
 
@@ -179,9 +180,8 @@ pub fn ask_clusters(
     let mut stats = BTreeMap::new();
     for s in services.iter_mut().filter(|s| about(s)) {
         let of = Context { cluster: Some(s.cluster.clone()), etc: context.etc.clone(), json: false };
-        let stat = stats
-            .entry(s.cluster.clone())
-            .or_insert_with(|| Ok(timeout(of.link()?).stat(&MdsRequest::ListServices)?));
+        let stat =
+            stats.entry(s.cluster.clone()).or_insert_with(|| Ok(timeout(of.link()?).ask(ask::ListServices)?));
         s.in_cluster = stat.as_ref().map_or("unknown".into(), |stat| said_of(s, stat));
     }
     stats

@@ -6,8 +6,9 @@ use crate::{Context, Outcome, page_of, print_page};
 use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
+use wire::ask;
 use wire::coding::{CodingStat, SpaceCost};
-use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest, TrashTotals};
+use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, TrashTotals};
 
 pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let mut link = context.link()?;
@@ -16,13 +17,13 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let sites = admin::sites::stat(&mut link);
     let coding = admin::coding::stat(&mut link);
     let cost = coding.and_then(|_| admin::coding::cost(&mut link));
-    let has_per_domain = link.cluster_info().level.has(wire::Feature::PerDomain);
-    let policy = has_per_domain.then(|| admin::properties::root_policy(&mut link, &s));
+    let policy = link.has_master().then(|| admin::properties::root_policy(&mut link, &s));
     let per_domain = policy.map(|policy| policy.per_domain).filter(|most| *most > 0);
     let extras = Extras { per_domain, trash, coding, cost, sites: sites.as_ref() };
     if context.json {
         // The master may have gone meanwhile: what it said before still stands.
-        let drives = super::drives::ask(&mut link).unwrap_or_default();
+        let drives =
+            link.has_master().then(|| super::drives::ask(&mut link).ok()).flatten().unwrap_or_default();
         return crate::print_json(&WithExtras { stat: super::drives::stat_with_drives(&s, &drives), extras });
     }
     match (per_domain.is_some() || trash.is_some() || extras.coding.is_some() || sites.is_some())
@@ -60,7 +61,7 @@ struct WithExtras<'a, S> {
 }
 
 pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
-    Ok(context.link()?.stat(&MdsRequest::ClusterStat)?)
+    Ok(context.link()?.ask(ask::GetClusterStat)?)
 }
 
 /// The output for people.

@@ -100,7 +100,7 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
         median.parts.iter().map(|part| (part, ask_servers(&mut link, part))).collect();
     let reads = median.parts.iter().filter(|part| part.work == wire::Work::Read);
     let coded = admin::coding::describe(&mut link, &reads.map(|part| part.chunk).collect::<Vec<_>>());
-    // Below level 5 the question is refused, and no chunk is coded.
+    // The trace is useful without it.
     let coded = coded.unwrap_or_default();
     let is_coded =
         |part: &PartTrace| coded.iter().any(|coded| coded.chunk == part.chunk && coded.base.is_some());
@@ -173,7 +173,7 @@ fn traces(link: &mut MdsLink, addr: std::net::SocketAddr, trace: TraceId) -> Out
     let question = Frame::bare(Head { trace, ..Head::new(Kind::Traces, 1) });
     let answer = link.ask_shard(addr, &question)?;
     if answer.head.kind != Kind::TracesDone {
-        return Err(format!("{addr}: unexpected answer; the server may run an older version"));
+        return Err(format!("{addr}: unexpected answer"));
     }
     decode!(Vec<RequestTrace>, &answer.meta)
 }

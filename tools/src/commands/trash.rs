@@ -1,17 +1,17 @@
 //! `trash`: lists, restores and deletes what was removed below directories with the attribute `trash`.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, Paths, confirm, retention, tables, unexpected_answer};
+use crate::{Context, Outcome, Paths, confirm, retention, tables};
 use serde_json::{Value, json};
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
+use wire::ask;
 use wire::mds_api::{
-    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, MdsReply, MdsRequest, Restored, TrashEntry, TrashRequest,
-    TrashTotals, lies_below,
+    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, Restored, TrashEntry, TrashTotals, lies_below,
 };
-use wire::{Feature, FileId, ROOT};
+use wire::{FileId, ROOT};
 
 /// Ages are compared in milliseconds.
 const AGES_S: RangeInclusive<u64> = 0..=u64::MAX / 1000;
@@ -104,21 +104,12 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
 
 /// For `stat`: what the trash holds, unless that is nothing.
 pub fn totals(link: &mut MdsLink) -> Option<TrashTotals> {
-    if !link.cluster_info().level.has(Feature::Trash) {
-        return None;
-    }
-    match ask(link, TrashRequest::Totals) {
-        Ok(MdsReply::Trash(page)) => Some(page.totals).filter(|totals| totals.files > 0),
-        _ => None,
-    }
+    let page = link.has_master().then(|| link.ask(ask::GetTrashTotals).ok()).flatten()?;
+    Some(page.totals).filter(|totals| totals.files > 0)
 }
 
 pub fn describe(totals: TrashTotals) -> String {
     format!("{}, {}", plural(totals.files, "file"), tables::human(totals.used_bytes))
-}
-
-fn ask(link: &mut MdsLink, request: TrashRequest) -> Outcome<MdsReply> {
-    Ok(link.ask(&MdsRequest::Trash(Box::new(request)))?)
 }
 
 fn ago_ms(seconds: u64) -> u64 {
@@ -143,10 +134,7 @@ fn shown(path: &str) -> String {
 fn entries_around(link: &mut MdsLink, path: &str) -> Outcome<Vec<TrashEntry>> {
     let (mut entries, mut next) = (Vec::new(), Some(FileId(0)));
     while let Some(after) = next {
-        let MdsReply::Trash(page) = ask(link, TrashRequest::List { root: ROOT, path: path.into(), after })?
-        else {
-            return unexpected_answer();
-        };
+        let page = link.ask(ask::ListTrash { root: ROOT, path: path.into(), after })?;
         entries.extend(page.entries);
         next = page.next;
     }
@@ -219,7 +207,7 @@ fn empty(context: &Context, link: &mut MdsLink, top: &str, older_than_s: Option<
         confirm(yes, &format!("Delete {} from the trash of {} for good?", describe(totals), shown(top)))?;
     }
     for batch in entries.chunks(MAX_TRASH_BATCH) {
-        ask(link, TrashRequest::Purge(batch.iter().map(|entry| entry.file).collect()))?;
+        link.ask(ask::PurgeTrash { files: batch.iter().map(|entry| entry.file).collect() })?;
     }
     context.tell(json!(totals), &format!("Deleted from the trash: {}.", describe(totals)))
 }
@@ -270,9 +258,9 @@ fn restore(
     }
     let Plan { link, restored, skipped, .. } = plan;
     for (number, batch) in restored.chunks(MAX_TRASH_BATCH).enumerate() {
-        ask(link, TrashRequest::Restore(batch.to_vec())).map_err(|why| {
+        link.ask(ask::RestoreFromTrash { entries: batch.to_vec() }).map_err(|why| {
             match number == 0 && batch.len() == 1 {
-                true => why,
+                true => why.to_string(),
                 false => format!("{why}. Some files may be back: run the command again for the others"),
             }
         })?;
@@ -326,10 +314,7 @@ impl<'a> Plan<'a> {
         let names = self.names.entry(directory).or_default();
         let mut next = (!is_known).then(String::new);
         while let Some(after) = next {
-            let request = MdsRequest::ReadDir { directory, after, limit: 1000 };
-            let MdsReply::Entries { entries, more } = self.link.ask(&request)? else {
-                return unexpected_answer();
-            };
+            let (entries, more) = self.link.ask(ask::ReadDir { directory, after, limit: 1000 })?;
             next = entries.last().filter(|_| more).map(|last| last.name.clone());
             names.extend(
                 entries

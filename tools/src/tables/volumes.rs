@@ -54,7 +54,7 @@ pub fn wide_grid(all: &[Volume]) -> Grid {
     grid.heads.extend(["OWN", "SHARED", "SNAP_SPACE"]);
     for (row, volume) in grid.rows.iter_mut().zip(all) {
         let parts = [volume.own_bytes, volume.shared_bytes, volume.snapshots_bytes];
-        row.cells.extend(parts.map(|bytes| bytes.map_or_else(Cell::unknown, Cell::bytes)));
+        row.cells.extend(parts.map(Cell::bytes));
     }
     grid
 }
@@ -65,7 +65,7 @@ pub fn totals_line(totals: &Totals) -> String {
         line += &format!(", {} not healthy", totals.unhealthy);
     }
     line += &format!(": {} provisioned, {} used", human(totals.provisioned_bytes), human(totals.used_bytes));
-    if let Some(bytes) = totals.snapshots_bytes.filter(|bytes| *bytes > 0) {
+    if let bytes @ 1.. = totals.snapshots_bytes {
         line += &format!(", {} more in snapshots", human(bytes));
     }
     if let Some(overcommit) = totals.overcommit {

@@ -9,8 +9,9 @@ use super::writing::Writing;
 use admin::mds_link::BUSY_WAIT;
 use client::{Call, ClientError, Result};
 use std::time::{Duration, Instant};
+use wire::ask;
 use wire::encryption::{KEY_XATTR, KeyRecord};
-use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, MdsRequest, PosixChange};
+use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode};
 use wire::{FileId, Status};
 
 /// The client gives back the lease of a closed file a moment later. Until then it can't be cloned, and keeps its space.
@@ -126,7 +127,7 @@ impl<'a> Applier<'a> {
             found => found?,
         };
         self.apply(Record::Remove { path: path.into() })?;
-        let attr = || if_found(self.site.attr(MdsRequest::GetAttr { file }));
+        let attr = || if_found(self.site.ask(ask::GetAttr { file }));
         let is_unnamed = |attr: &FileAttr| attr.kind == FileKind::File && attr.links == 0;
         repeat_while(attr, |found| matches!(found, Ok(Some(attr)) if is_unnamed(attr))).map(drop)
     }
@@ -194,7 +195,7 @@ impl<'a> Applier<'a> {
             Node::Special(special) => site.create(parent, &name, FileKind::Special(special), "").map(drop),
             Node::Link { to } => {
                 let file = self.find(&to)?;
-                site.cluster.mds(PosixChange::Link { file, parent, name }.request()).map(drop)
+                site.ask(ask::Link { client: OWN, file, parent, name }).map(drop)
             }
             Node::File { size, from } => {
                 let original = from.zip(self.base).map(|(from, base)| site.walk(base, &from)).transpose()?;
@@ -272,7 +273,7 @@ fn set(site: &Site, file: FileId, attributes: Attributes) -> Result<()> {
     let owner = AttrChange { uid: Some(uid), gid: Some(gid), ..AttrChange::default() };
     for name in site.xattr_names(file)? {
         if !xattrs.iter().any(|(kept, _)| *kept == name) {
-            site.cluster.mds(MdsRequest::RemoveXattr { client: OWN, file, name })?;
+            site.ask(ask::RemoveXattr { client: OWN, file, name })?;
         }
     }
     if !xattrs.is_empty() {

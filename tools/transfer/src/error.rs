@@ -15,8 +15,6 @@ pub enum Error {
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error(transparent)]
-    Level(#[from] wire::level::MissingFeature),
-    #[error(transparent)]
     Stream(#[from] StreamError),
     #[error(transparent)]
     Receive(#[from] ReceiveError),

@@ -13,14 +13,14 @@ use client::changes::Change;
 use client::{ClientError, Result};
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
+use wire::FileId;
 use wire::mds_api::{ChunkLineage, FileKind, LeaseMode};
-use wire::{Feature, FileId};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// Each file is compared with its own earlier version.
     Diff,
-    /// Clones stay clones, as far as the receivers of the cluster's level understand that.
+    /// Clones stay clones.
     Stream,
     /// Clones stay clones, and a file that can't be compared gets a step that says why.
     Mirror,
@@ -185,8 +185,7 @@ impl<'a> Planner<'a> {
             old.sort_by_cached_key(|entry| age(chunks(entry)));
             old.into_iter().for_each(|entry| relatives.add(Start::Base(entry), chunks(entry)));
         }
-        let clones_made_files = self.purpose == Purpose::Mirror
-            || self.purpose == Purpose::Stream && self.site.level().has(Feature::StreamedClones);
+        let clones_made_files = matches!(self.purpose, Purpose::Mirror | Purpose::Stream);
         let mut steps = Vec::new();
         for file in files {
             let version = self.version_of(file);

@@ -3,12 +3,13 @@
 //! A clone and a rollback hand on the policy of their source, and a chunk gets the most that any of its files asks for.
 //! So every file of a staged tree is set, before data is written to it.
 
-use super::site::{Site, unexpected};
+use super::site::Site;
 use super::tree::{self, join, parent_of};
 use client::Result;
 use std::collections::HashMap;
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
-use wire::property::{PropertyRequest, QUOTA};
+use wire::ask;
+use wire::mds_api::{FileAttr, FileKind};
+use wire::property::QUOTA;
 use wire::{FileId, Status};
 
 pub struct Policies {
@@ -58,9 +59,8 @@ impl Policies {
             ),
         ] {
             if differs {
-                let set =
-                    MdsRequest::SetPolicy { file: attr.file, name: name.into(), value, recursive: false };
-                unless_denied(site.cluster.mds(set))?;
+                let set = ask::SetPolicy { file: attr.file, name: name.into(), value, recursive: false };
+                unless_denied(site.ask(set))?;
             }
         }
         Ok(())
@@ -75,11 +75,8 @@ impl Policies {
 /// Gives a staged tree the quota of the directory that it is to replace. Then the file that does not fit is refused, and
 /// not the whole tree in the end.
 pub fn copy_quota(site: &Site, from: FileId, to: FileId) -> Result<()> {
-    let all = match site.cluster.mds(MdsRequest::Properties(Box::new(PropertyRequest::Get { file: from })))? {
-        MdsReply::Properties(all) => all,
-        other => return unexpected(other),
-    };
+    let all = site.ask(ask::GetProperties { file: from })?;
     let Some(quota) = all.into_iter().find(|property| property.name == QUOTA) else { return Ok(()) };
-    let set = PropertyRequest::Set { file: to, name: quota.name, value: Some(quota.value), recursive: false };
-    unless_denied(site.cluster.mds(MdsRequest::Properties(Box::new(set))))
+    let set = ask::SetProperty { file: to, name: quota.name, value: Some(quota.value), recursive: false };
+    unless_denied(site.ask(set))
 }

@@ -15,7 +15,7 @@ use client::ClientError;
 use std::time::{Duration, Instant};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{FileAttr, FileKind, LeaseMode};
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,7 +31,6 @@ pub fn copy_with_key(access: &Access, from: &str, to: &str, key: &str) -> Result
     let secrets = keyring.secrets(key).map_err(|reason| Error::KeyUnavailable { key: key.into(), reason })?;
     let record = KeyRecord { salt: Some(shards::host::random_bytes()), ..secrets.newest().record(key) };
     let site = Site::connect_with(access, "clone", TIMEOUT, Some(keyring))?;
-    site.level().require(Feature::Encryption)?;
     let (above, name) = split(to)?;
     let (original, directory) =
         (site.cluster.stat(from).map_err(about(from))?, site.resolve(above).map_err(about(above))?);

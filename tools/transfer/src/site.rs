@@ -5,53 +5,45 @@ use super::stream::Identity;
 use crate::Error;
 use admin::Access;
 use client::{Call, ClientCore, ClientError, Cluster, Result};
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
+use wire::ask::{self, Request};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{
-    ChunkLineage, ChunkMap, DirEntry, FileAttr, FileKind, KeyRequest, MdsReply, MdsRequest, Mirror,
-    MirrorInfo, MirrorRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
+    ChunkLineage, DirEntry, FileAttr, FileKind, MdsReply, Mirror, MirrorInfo, SnapshotId, SnapshotInfo,
 };
-use wire::{ClientId, Feature, FeatureLevel, FileId, ROOT, Status};
+use wire::{ClientId, FileId, ROOT, Status};
 
 /// The client puts its session in place of this.
 pub const OWN: ClientId = ClientId(0);
 /// Extended attributes with this prefix describe the cluster, and not the file.
 const OF_CLUSTER: &str = "pstorage.";
 
-/// The most chunks that one request for a map returns.
-const CHUNKS_AT_ONCE: u32 = 4096;
-
 pub struct Site {
     pub cluster: Cluster,
     pub name: String,
     pub moves_ciphertext: bool,
     access: Access,
-    level: Cell<FeatureLevel>,
 }
 
 /// Keeps others from deleting a snapshot, until it is dropped or the process ends.
 #[must_use]
 pub struct Hold<'a> {
     site: &'a Site,
-    /// `None` if the cluster's level has no holds.
-    root: Option<FileId>,
+    root: FileId,
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        if let Some(root) = self.root {
-            // Nobody waits for it: the cluster may be unreachable, and the hold ends with the connection too.
-            let request = MirrorRequest::Hold { client: OWN, root, is_held: false }.into();
-            self.site.cluster.submit(Call::Mds { request, done: Box::new(drop) });
-        }
+        // Nobody waits for it: the cluster may be unreachable, and the hold ends with the connection too.
+        let request = ask::Hold { client: OWN, root: self.root, is_held: false }.into_message();
+        self.site.cluster.submit(Call::Mds { request, done: Box::new(drop) });
     }
 }
 
-pub fn unexpected<T>(reply: impl std::fmt::Debug) -> Result<T> {
-    Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") })
+fn typed<R: Request>(reply: MdsReply) -> Result<R::Reply> {
+    R::reply(reply).map_err(|why| ClientError::Io { detail: why.to_string() })
 }
 
 pub fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
@@ -93,16 +85,8 @@ impl Site {
         timeout: Duration,
         keyring: Option<client::keys::Keyring>,
     ) -> crate::Result<Site> {
-        let mut link = access.link()?;
-        link.resolve("/")?;
-        if !link.cluster_info().level.has(Feature::Transfers) {
-            return Err(admin::Error::LevelTooLow {
-                what: format!("'{purpose}'"),
-                needed: Feature::Transfers.level(),
-                level: link.cluster_info().level,
-            }
-            .into());
-        }
+        // A link explains better than a client why the cluster can't be reached.
+        access.link()?.resolve("/")?;
         let mut config = access.client_config()?;
         (config.mount_point, config.io_timeout) = (purpose.into(), timeout);
         let moves_ciphertext = keyring.is_none();
@@ -113,31 +97,23 @@ impl Site {
         let etc = access.etc.clone();
         let cluster = Cluster::connect_with(config, move |core| prepare(core).with_mds_list(&etc))?;
         cluster.declare_user();
-        Ok(Site {
-            cluster,
-            name: access.cluster.clone(),
-            moves_ciphertext,
-            access: access.clone(),
-            level: link.cluster_info().level.into(),
-        })
-    }
-
-    /// As of the last [`Site::identity`].
-    pub fn level(&self) -> FeatureLevel {
-        self.level.get()
+        Ok(Site { cluster, name: access.cluster.clone(), moves_ciphertext, access: access.clone() })
     }
 
     /// Asks for the cluster's identity, which each recovery of its metadata changes.
     pub fn identity(&self) -> crate::Result<String> {
         let mut link = self.access.link()?;
         link.resolve("/")?;
-        self.level.set(link.cluster_info().level);
         Ok(link.cluster_info().id.map_or_else(String::new, |id| shards::text::hex(&id.0)))
     }
 
+    pub fn ask<R: Request>(&self, request: R) -> Result<R::Reply> {
+        typed::<R>(self.cluster.mds(request.into_message())?)
+    }
+
     /// Has many requests in flight, as the cluster may be far away. Ends at the first error that is no refusal.
-    pub fn all(&self, requests: impl Iterator<Item = MdsRequest>) -> Result<Vec<Result<MdsReply>>> {
-        let mut requests = requests.fuse();
+    pub fn all<R: Request>(&self, requests: impl Iterator<Item = R>) -> Result<Vec<Result<R::Reply>>> {
+        let mut requests = requests.map(R::into_message).fuse();
         let (mut asked, mut replies): (VecDeque<Receiver<Result<MdsReply>>>, _) =
             (VecDeque::new(), Vec::new());
         loop {
@@ -148,43 +124,28 @@ impl Site {
                 asked.push_back(hear);
             }
             let Some(oldest) = asked.pop_front() else { return Ok(replies) };
-            match oldest.recv().map_err(|_| ClientError::Closed("the client has stopped"))? {
+            match oldest
+                .recv()
+                .map_err(|_| ClientError::Closed("the client has stopped"))?
+                .and_then(typed::<R>)
+            {
                 Err(error) if error.status().is_none() => return Err(error),
                 reply => replies.push(reply),
             }
         }
     }
 
-    /// The chunks of each regular file. Below feature level 7 none is known to stem from another.
+    /// The chunks of each regular file.
     pub fn chunks(&self, files: &[&FileAttr]) -> Result<Vec<Vec<ChunkLineage>>> {
         let mut all = vec![Vec::new(); files.len()];
         let mut open: Vec<(usize, u32)> =
             (0..files.len()).filter(|at| files[*at].size_bytes != 0).map(|at| (at, 0)).collect();
         while !open.is_empty() {
-            let request =
-                |&(at, first): &(usize, u32)| match (files[at].file, self.level().has(Feature::Lineage)) {
-                    (file, true) => MdsRequest::Snapshot(Box::new(SnapshotRequest::Lineage { file, first })),
-                    (file, false) => MdsRequest::Map { file, first, count: CHUNKS_AT_ONCE },
-                };
-            // Maps are long, so only a few are kept at a time.
+            let request = |&(at, first): &(usize, u32)| ask::Lineage { file: files[at].file, first };
+            // The answers are long, so only a few are kept at a time.
             let batch = open.split_off(open.len().saturating_sub(super::MAX_REQUESTS));
-            for (&(at, first), reply) in batch.iter().zip(self.all(batch.iter().map(request))?) {
-                let (chunks, next) = match reply? {
-                    MdsReply::Maps { chunks } => {
-                        let alone = |&ChunkMap { index, chunk, .. }| ChunkLineage {
-                            index,
-                            chunk,
-                            parent: chunk,
-                            family: chunk,
-                        };
-                        (chunks.iter().map(alone).collect(), first.checked_add(CHUNKS_AT_ONCE))
-                    }
-                    MdsReply::Snapshot(reply) => match *reply {
-                        SnapshotReply::Lineage { chunks, next } => (chunks, next),
-                        other => return unexpected(other),
-                    },
-                    other => return unexpected(other),
-                };
+            for (&(at, _), reply) in batch.iter().zip(self.all(batch.iter().map(request))?) {
+                let (chunks, next) = reply?;
                 let is_within =
                     |index: u32| u64::from(index) * u64::from(files[at].chunk_bytes) < files[at].size_bytes;
                 all[at].extend(chunks.into_iter().filter(|chunk| is_within(chunk.index)));
@@ -196,14 +157,13 @@ impl Site {
 
     /// The key record of a file, or the one that holds for new files in a directory.
     pub fn key_of(&self, file: FileId) -> Result<Option<KeyRecord>> {
-        if !self.level().has(Feature::Encryption) {
-            return Ok(None);
-        }
-        match self.cluster.mds(KeyRequest::Get { file }.into()) {
-            Ok(MdsReply::Xattr { value }) => {
-                KeyRecord::decode(&value).map_or_else(|| unexpected(value), |key| Ok(Some(key)))
-            }
-            Ok(other) => unexpected(other),
+        match self.ask(ask::GetKeyRecord { file }) {
+            Ok(value) => match KeyRecord::decode(&value) {
+                Some(key) => Ok(Some(key)),
+                None => {
+                    Err(ClientError::Io { detail: "the metadata server sent an invalid key record".into() })
+                }
+            },
             Err(error) if error.status() == Some(Status::NoAttribute) => Ok(None),
             Err(error) => Err(error),
         }
@@ -220,20 +180,17 @@ impl Site {
     }
 
     pub fn hold(&self, snapshot: &SnapshotInfo) -> Result<Hold<'_>> {
-        let root = self.level().has(Feature::SnapshotHolds).then_some(snapshot.root);
-        if let Some(root) = root {
-            self.cluster.mds(MirrorRequest::Hold { client: OWN, root, is_held: true }.into())?;
-        }
-        Ok(Hold { site: self, root })
+        self.ask(ask::Hold { client: OWN, root: snapshot.root, is_held: true })?;
+        Ok(Hold { site: self, root: snapshot.root })
     }
 
     pub fn clone_file(&self, file: FileId, parent: FileId, name: &str) -> Result<FileAttr> {
-        self.attr(MdsRequest::Clone { client: OWN, file, parent, name: name.into() })
+        self.ask(ask::CloneFile { client: OWN, file, parent, name: name.into() })
     }
 
     /// Each side is a directory and a name in it. The new name must be free.
     pub fn rename(&self, from: (FileId, &str), to: (FileId, &str)) -> Result<()> {
-        let rename = MdsRequest::Rename {
+        let rename = ask::Rename {
             client: OWN,
             from_parent: from.0,
             from_name: from.1.into(),
@@ -242,30 +199,21 @@ impl Site {
             no_replace: true,
             exchange: false,
         };
-        self.cluster.mds(rename).map(drop)
+        self.ask(rename).map(drop)
     }
 
     pub fn set_xattr(&self, file: FileId, name: String, value: Vec<u8>) -> Result<()> {
         let (create_only, replace_only) = (false, false);
-        self.cluster
-            .mds(MdsRequest::SetXattr { client: OWN, file, name, value, create_only, replace_only })
-            .map(drop)
-    }
-
-    pub fn attr(&self, request: MdsRequest) -> Result<FileAttr> {
-        match self.cluster.mds(request)? {
-            MdsReply::Attr(attr) | MdsReply::Created { attr, .. } => Ok(attr),
-            other => unexpected(other),
-        }
+        self.ask(ask::SetXattr { client: OWN, file, name, value, create_only, replace_only })
     }
 
     /// A path that the user has typed.
     pub fn resolve(&self, path: &str) -> Result<FileAttr> {
-        self.attr(MdsRequest::ResolveFrom { directory: ROOT, path: path.into() })
+        self.ask(ask::ResolveFrom { directory: ROOT, path: path.into() })
     }
 
     pub fn lookup(&self, parent: FileId, name: &str) -> Result<FileAttr> {
-        self.attr(MdsRequest::Lookup { parent, name: name.into() })
+        self.ask(ask::Lookup { parent, name: name.into() })
     }
 
     /// Follows a path of a stream. A lookup in anything but a directory fails.
@@ -283,16 +231,12 @@ impl Site {
         while !open.is_empty() {
             let replies = self.all(open.iter().map(|&at| {
                 let after = all[at].last().map_or_else(String::new, |entry| entry.name.clone());
-                MdsRequest::ReadDir { directory: directories[at], after, limit: 1024 }
+                ask::ReadDir { directory: directories[at], after, limit: 1024 }
             }))?;
             for (at, reply) in std::mem::take(&mut open).into_iter().zip(replies) {
-                match reply? {
-                    MdsReply::Entries { entries, more } => {
-                        open.extend((more && !entries.is_empty()).then_some(at));
-                        all[at].extend(entries);
-                    }
-                    other => return unexpected(other),
-                }
+                let (entries, more) = reply?;
+                open.extend((more && !entries.is_empty()).then_some(at));
+                all[at].extend(entries);
             }
         }
         Ok(all)
@@ -306,15 +250,12 @@ impl Site {
     }
 
     pub fn xattr_names(&self, file: FileId) -> Result<Vec<String>> {
-        match self.cluster.mds(MdsRequest::ListXattr { file })? {
-            MdsReply::XattrNames { names } => Ok(names.into_iter().filter(|name| travels(name)).collect()),
-            other => unexpected(other),
-        }
+        Ok(self.ask(ask::ListXattr { file })?.into_iter().filter(|name| travels(name)).collect())
     }
 
     /// Only its owner has access, until it gets its attributes.
     pub fn create(&self, parent: FileId, name: &str, kind: FileKind, target: &str) -> Result<FileAttr> {
-        self.attr(MdsRequest::Create {
+        self.ask(ask::Create {
             client: OWN,
             parent,
             name: name.into(),
@@ -326,22 +267,18 @@ impl Site {
             exclusive: true,
             open: false,
         })
-    }
-
-    fn snapshot_list(&self, request: SnapshotRequest) -> Result<Vec<SnapshotInfo>> {
-        listed(self.cluster.mds(MdsRequest::Snapshot(Box::new(request)))?)
+        .map(|created| created.attr)
     }
 
     /// The snapshots of each file. One that was removed has none.
     pub fn snapshots_of_all(&self, files: impl Iterator<Item = FileId>) -> Result<Vec<Vec<SnapshotInfo>>> {
-        let replies =
-            self.all(files.map(|file| MdsRequest::Snapshot(Box::new(SnapshotRequest::List { file }))))?;
-        replies.into_iter().map(|reply| if_found(reply)?.map_or(Ok(Vec::new()), listed)).collect()
+        let replies = self.all(files.map(|file| ask::ListSnapshots { file }))?;
+        replies.into_iter().map(|reply| Ok(if_found(reply)?.unwrap_or_default())).collect()
     }
 
     /// The oldest first.
     pub fn snapshots(&self, file: FileId) -> Result<Vec<SnapshotInfo>> {
-        self.snapshot_list(SnapshotRequest::List { file })
+        self.ask(ask::ListSnapshots { file })
     }
 
     /// Makes the contents of `source` a snapshot of `file`.
@@ -353,36 +290,28 @@ impl Site {
         created_ms: Option<u64>,
     ) -> Result<SnapshotInfo> {
         let (name, id) = (like.name.clone(), SnapshotId(like.id));
-        let mut made = self.snapshot_list(SnapshotRequest::Create { file, source, name, id, created_ms })?;
-        made.pop().map_or_else(|| unexpected("no snapshot"), Ok)
+        self.ask(ask::CreateSnapshot { file, source, name, id, created_ms })
     }
 
     pub fn roll_back(&self, file: FileId, to: FileId) -> Result<()> {
-        self.cluster
-            .mds(MdsRequest::Snapshot(Box::new(SnapshotRequest::Rollback { client: OWN, file, to })))
-            .map(drop)
+        self.ask(ask::Rollback { client: OWN, file, to })
     }
 
     pub fn delete_snapshot(&self, file: FileId, id: SnapshotId) -> Result<()> {
-        let delete = MdsRequest::Snapshot(Box::new(SnapshotRequest::Delete { client: OWN, file, id }));
-        if_found(self.cluster.mds(delete)).map(drop)
+        if_found(self.ask(ask::DeleteSnapshot { client: OWN, file, id })).map(drop)
     }
 
     pub fn stage(&self, parent: FileId, name: &str, like: FileId, is_kept: bool) -> Result<FileId> {
-        let stage = MirrorRequest::Stage { client: OWN, parent, name: name.into(), like, is_kept };
-        Ok(self.attr(stage.into())?.file)
+        Ok(self.ask(ask::Stage { client: OWN, parent, name: name.into(), like, is_kept })?.file)
     }
 
     /// The name need not exist.
     pub fn discard(&self, parent: FileId, name: &str) -> Result<()> {
-        self.cluster.mds(MirrorRequest::Discard { client: OWN, parent, name: name.into() }.into()).map(drop)
+        self.ask(ask::Discard { client: OWN, parent, name: name.into() })
     }
 
     pub fn mirrors_within(&self, directory: FileId) -> Result<Vec<MirrorInfo>> {
-        match self.cluster.mds(MirrorRequest::List { directory }.into())? {
-            MdsReply::Mirrors(all) => Ok(all),
-            other => unexpected(other),
-        }
+        self.ask(ask::ListMirrors { directory })
     }
 
     pub fn mirror(&self, directory: FileId) -> Result<Option<Mirror>> {
@@ -401,19 +330,7 @@ impl Site {
         contents: Option<FileId>,
     ) -> Result<()> {
         let (expected, new) = (expected.cloned(), new.cloned());
-        self.cluster
-            .mds(MirrorRequest::Set { client: OWN, directory, expected, new, contents }.into())
-            .map(drop)
-    }
-}
-
-fn listed(reply: MdsReply) -> Result<Vec<SnapshotInfo>> {
-    match reply {
-        MdsReply::Snapshot(reply) => match *reply {
-            SnapshotReply::List(all) => Ok(all),
-            other => unexpected(other),
-        },
-        other => unexpected(other),
+        self.ask(ask::SetMirror { client: OWN, directory, expected, new, contents })
     }
 }
 

@@ -6,7 +6,8 @@ use crate::site::{Site, if_found};
 use client::{ClientError, Result};
 use shards::input::warn;
 use std::time::{Duration, Instant};
-use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest, STAGING_CHECKPOINT};
+use wire::ask;
+use wire::mds_api::{FileKind, LeaseMode, STAGING_CHECKPOINT};
 use wire::{FileId, Status};
 
 /// The name of the file or directory that grows there.
@@ -67,9 +68,9 @@ impl<'a> Staging<'a> {
     /// One that `decode` does not take is erased, before its tree is.
     pub fn checkpoint<T>(&self, decode: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>> {
         let has_tree = if_found(self.site.lookup(self.directory, TREE))?.is_some();
-        let get = MdsRequest::GetXattr { file: self.lock.handle().file, name: CHECKPOINT_XATTR.into() };
-        let found = match self.site.cluster.mds(get) {
-            Ok(MdsReply::Xattr { value }) if has_tree => decode(&value),
+        let get = ask::GetXattr { file: self.lock.handle().file, name: CHECKPOINT_XATTR.into() };
+        let found = match self.site.ask(get) {
+            Ok(value) if has_tree => decode(&value),
             Err(error) if error.status() != Some(Status::NoAttribute) => return Err(error),
             _ => None,
         };

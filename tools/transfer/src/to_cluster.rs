@@ -11,7 +11,8 @@ use crate::stream::{Header, Keys, Reader};
 use crate::{Error, Result, progress_bar, tree};
 use std::io::Read;
 use wire::FileId;
-use wire::mds_api::{FileAttr, FileKind, MdsRequest, MirrorRole, SnapshotInfo, check_snapshot_name};
+use wire::ask;
+use wire::mds_api::{FileAttr, FileKind, MirrorRole, SnapshotInfo, check_snapshot_name};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
@@ -86,7 +87,7 @@ pub fn receive(site: &Site, path: &str, input: impl Read, force: bool) -> Result
         return applier.rename_to(parent, name).map(|()| header).map_err(about(path));
     };
     // The transfer may have taken hours.
-    let target = site.attr(MdsRequest::GetAttr { file: target.file }).map_err(about(path))?;
+    let target = site.ask(ask::GetAttr { file: target.file }).map_err(about(path))?;
     check_target(site, path, Some(&target), &header, force)?;
     site.roll_back(target.file, freeze(target.file)?.root).map_err(|source| ReceiveError::NotRolledBack {
         path: path.into(),

@@ -1,15 +1,14 @@
 //! The listing of a tree: all that a stream says of each name, and the chunks of its files.
 
-use super::site::{Site, travels, unexpected};
+use super::site::{Site, travels};
 use super::stream::Attributes;
 use client::{ClientError, Result};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::rc::Rc;
+use wire::ask;
 use wire::encryption::{KEY_XATTR, KeyRecord};
-use wire::mds_api::{
-    ChunkLineage, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS, SnapshotReply, SnapshotRequest,
-};
+use wire::mds_api::{ChunkLineage, FileAttr, FileKind, NO_XATTRS};
 use wire::{FileId, Status};
 
 /// A regular file whose data can be read and compared.
@@ -80,7 +79,7 @@ fn below<'a>(path: &'a str, top: &str) -> Option<&'a str> {
 
 /// The root first, and each directory before what it holds. The order depends on nothing but the names.
 pub fn names(site: &Site, root: FileId) -> Result<Vec<(String, FileAttr)>> {
-    let mut all = vec![(String::new(), site.attr(MdsRequest::GetAttr { file: root })?)];
+    let mut all = vec![(String::new(), site.ask(ask::GetAttr { file: root })?)];
     let mut level = 0..1;
     while !level.is_empty() {
         let directories: Vec<usize> =
@@ -130,12 +129,9 @@ impl Tree {
             all[0].attributes.xattrs.sort();
         }
         let symlinks: Vec<_> = all.iter_mut().filter(|entry| entry.attr.kind == FileKind::Symlink).collect();
-        let targets = site.all(symlinks.iter().map(|entry| MdsRequest::ReadLink { file: entry.attr.file }));
+        let targets = site.all(symlinks.iter().map(|entry| ask::ReadLink { file: entry.attr.file }));
         for (entry, reply) in symlinks.into_iter().zip(targets?) {
-            entry.target = match reply? {
-                MdsReply::Link { target } => target,
-                other => return unexpected(other),
-            };
+            entry.target = reply?;
         }
         let files: Vec<_> = all.iter_mut().filter(|entry| entry.is_file()).collect();
         let chunks = site.chunks(&files.iter().map(|entry| &entry.attr).collect::<Vec<_>>())?;
@@ -192,24 +188,15 @@ fn read_xattrs(site: &Site, all: &mut [Entry]) -> Result<()> {
     // Only the entries of a directory say that they have none.
     let asked: Vec<usize> =
         (0..all.len()).filter(|at| *at == 0 || all[*at].attr.mode & NO_XATTRS == 0).collect();
-    let lists = site.all(asked.iter().map(|at| MdsRequest::ListXattr { file: all[*at].attr.file }))?;
+    let lists = site.all(asked.iter().map(|at| ask::ListXattr { file: all[*at].attr.file }))?;
     let mut wanted = Vec::new();
     for (at, reply) in asked.into_iter().zip(lists) {
-        match reply? {
-            MdsReply::XattrNames { names } => {
-                wanted.extend(names.into_iter().filter(|name| travels(name)).map(|name| (at, name)))
-            }
-            other => return unexpected(other),
-        }
+        wanted.extend(reply?.into_iter().filter(|name| travels(name)).map(|name| (at, name)));
     }
-    let get =
-        |(at, name): &(usize, String)| MdsRequest::GetXattr { file: all[*at].attr.file, name: name.clone() };
+    let get = |(at, name): &(usize, String)| ask::GetXattr { file: all[*at].attr.file, name: name.clone() };
     let values = site.all(wanted.iter().map(get))?;
     for ((at, name), reply) in wanted.into_iter().zip(values) {
-        match reply? {
-            MdsReply::Xattr { value } => all[at].attributes.xattrs.push((name, value)),
-            other => return unexpected(other),
-        }
+        all[at].attributes.xattrs.push((name, reply?));
     }
     Ok(())
 }
@@ -223,16 +210,10 @@ fn read_origins(site: &Site, all: &mut [Entry]) -> Result<()> {
             .for_each(|(entry, origin)| entry.origin = origin.unwrap_or(entry.origin)),
         // The master refuses the question for the sake of one file. A mirror goes on with the others.
         Err(error) if error.status() == Some(Status::NotPermitted) => {
-            let ask = |file| MdsRequest::Snapshot(Box::new(SnapshotRequest::Origins { files: vec![file] }));
-            for (entry, reply) in all.iter_mut().zip(site.all(ids.into_iter().map(ask))?) {
+            let origin = |file| ask::SnapshotOrigins { files: vec![file] };
+            for (entry, reply) in all.iter_mut().zip(site.all(ids.into_iter().map(origin))?) {
                 match reply {
-                    Ok(MdsReply::Snapshot(reply)) => match *reply {
-                        SnapshotReply::Origins(one) => {
-                            entry.origin = one.into_iter().flatten().next().unwrap_or(entry.origin)
-                        }
-                        other => return unexpected(other),
-                    },
-                    Ok(other) => return unexpected(other),
+                    Ok(one) => entry.origin = one.into_iter().flatten().next().unwrap_or(entry.origin),
                     Err(error) if error.status() == Some(Status::NotPermitted) => entry.refusal = Some(error),
                     Err(error) => return Err(error),
                 }

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
+use wire::ask::{self, Request};
 use wire::mds_api::*;
-use wire::property::{IOPS_LIMIT, PropertyRequest, QUOTA};
+use wire::property::{IOPS_LIMIT, QUOTA};
 use wire::schedule::SNAPSHOT_SCHEDULE;
 use wire::{ClientId, DEFAULT_CHUNK_BYTES, FileId};
 
@@ -87,10 +88,12 @@ fn block(write: u64) -> Vec<u8> {
     write.to_le_bytes().repeat(BLOCK_BYTES / 8)
 }
 
+fn send<R: Request>(cluster: &Cluster, request: R) -> Result<R::Reply> {
+    Ok(R::reply(cluster.mds(request.into_message())?)?)
+}
+
 fn set(tool: &Cluster, file: FileId, name: &str, value: &str) -> Result<()> {
-    let request =
-        PropertyRequest::Set { file, name: name.into(), value: Some(value.into()), recursive: false };
-    Ok(tool.mds(MdsRequest::Properties(Box::new(request))).map(drop)?)
+    send(tool, ask::SetProperty { file, name: name.into(), value: Some(value.into()), recursive: false })
 }
 
 /// The end of its session ends the lease, which would keep the first clones waiting.
@@ -112,10 +115,8 @@ fn make_guests(tool: &Cluster, file: FileId, guests: usize) -> Result<Vec<Guest>
         let directory = tool.mkdir(&format!("/guests/vm{number:06}"), 0o755)?.file;
         set(tool, directory, QUOTA, "100G")?;
         set(tool, directory, IOPS_LIMIT, "1000")?;
-        let clone =
-            MdsRequest::Clone { client: ClientId(0), file, parent: directory, name: "disk.raw".into() };
-        let MdsReply::Attr(attr) = tool.mds(clone)? else { return Err("no clone was made".into()) };
-        Ok(Guest { directory, disk: attr.file })
+        let clone = ask::CloneFile { client: ClientId(0), file, parent: directory, name: "disk.raw".into() };
+        Ok(Guest { directory, disk: send(tool, clone)?.file })
     })
 }
 
@@ -123,7 +124,7 @@ fn make_guests(tool: &Cluster, file: FileId, guests: usize) -> Result<Vec<Guest>
 struct StandIn {
     files: Vec<File>,
     cluster: Cluster,
-    report: MdsRequest,
+    report: ask::ReportVolumes,
 }
 
 impl StandIn {
@@ -145,7 +146,8 @@ impl StandIn {
                 allows_resize: false,
                 state: AttachmentState::Owned,
             };
-            cluster.mds(AttachmentChange::Put(record).request(file))?;
+            let change = Box::new(AttachmentChange::Put(record));
+            send(&cluster, ask::ChangeAttachment { client: ClientId(0), file, change })?;
             volumes.push(VolumeReport {
                 file,
                 frontend,
@@ -158,16 +160,12 @@ impl StandIn {
             });
         }
         let writable = guests.iter().map(|guest| guest.disk).collect();
-        Ok(StandIn {
-            files,
-            cluster,
-            report: VolumeRequest::Report { client: ClientId(0), volumes, writable }.into(),
-        })
+        Ok(StandIn { files, cluster, report: ask::ReportVolumes { client: ClientId(0), volumes, writable } })
     }
 
     fn serve(self, has_ended: &AtomicBool) {
         while !has_ended.load(Relaxed) {
-            if let Err(why) = self.cluster.mds(self.report.clone()) {
+            if let Err(why) = send(&self.cluster, self.report.clone()) {
                 eprintln!("a stand-in's report: {why}");
             }
             sleep(Duration::from_secs(1));
@@ -201,8 +199,7 @@ fn follow_schedules(args: &Args, tool: &Cluster, guests: &[Guest]) -> Result<[Du
     in_parallel(guests.len(), |number| set(tool, guests[number].directory, SNAPSHOT_SCHEDULE, "1d:7"))?;
     let scheduled = began.elapsed();
     in_parallel(guests.len(), |number| {
-        let list = MdsRequest::Snapshot(Box::new(SnapshotRequest::List { file: guests[number].directory }));
-        while tool.mds(list.clone())? == MdsReply::Snapshot(Box::new(SnapshotReply::List(Vec::new()))) {
+        while send(tool, ask::ListSnapshots { file: guests[number].directory })?.is_empty() {
             if began.elapsed() > SNAPSHOTS_WITHIN {
                 return Err(format!("guest {number} has no snapshot after {SNAPSHOTS_WITHIN:?}").into());
             }

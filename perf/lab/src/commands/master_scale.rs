@@ -12,8 +12,9 @@ use shards::{ConnId, Event, Io, Node};
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
+use wire::ask::{self, Request};
 use wire::auth::Credentials;
-use wire::mds_api::{CsStatus, FileKind, MdsReply, MdsRequest};
+use wire::mds_api::{CsStatus, FileKind, MdsReply};
 use wire::{ClusterInfo, MdsId, ROOT};
 
 const SERVERS_OF_HOST: u32 = 12;
@@ -31,9 +32,6 @@ pub struct Args {
     servers: u32,
     #[arg(long, default_value_t = 4)]
     shards: u16,
-    /// Each shard sends its own heartbeats, as below feature level 7.
-    #[arg(long)]
-    heartbeats_of_shards: bool,
     #[command(subcommand)]
     what: What,
 }
@@ -61,19 +59,19 @@ trait Driver {
     fn answer(&mut self) -> Result<Answer, String>;
     fn wait(&mut self, time: Duration);
 
-    fn reply(&mut self) -> Result<MdsReply, String> {
+    fn reply<R: Request>(&mut self) -> Result<R::Reply, String> {
         match self.answer()? {
             Answer::Reply(reply) => match *reply {
                 MdsReply::Failed { detail, .. } => Err(detail),
-                reply => Ok(reply),
+                reply => R::reply(reply).map_err(|why| why.to_string()),
             },
             _ => Err("an answer out of turn".into()),
         }
     }
 
-    fn ask(&mut self, request: MdsRequest) -> Result<MdsReply, String> {
-        self.order(Order::Ask(Box::new(request)));
-        self.reply()
+    fn ask<R: Request>(&mut self, request: R) -> Result<R::Reply, String> {
+        self.order(Order::Ask(Box::new(request.into_message())));
+        self.reply::<R>()
     }
 
     fn start_servers(&mut self, servers: u32) -> Result<(), String> {
@@ -81,13 +79,11 @@ trait Driver {
         for first in (0..servers).step_by(BATCH as usize) {
             let batch = first..servers.min(first + BATCH);
             for n in batch.clone() {
-                let request =
-                    MdsRequest::NewCs { host: "new".into(), nonce: u128::from(n + 1).to_le_bytes() };
-                self.order(Order::Ask(Box::new(request)));
+                let request = ask::NewCs { host: "new".into(), nonce: u128::from(n + 1).to_le_bytes() };
+                self.order(Order::Ask(Box::new(request.into_message())));
             }
-            for reply in batch.clone().map(|_| self.reply()).collect::<Vec<_>>() {
-                let MdsReply::NewCs { cs } = reply? else { return Err("no server was made".into()) };
-                self.order(Order::Start(cs));
+            for cs in batch.clone().map(|_| self.reply::<ask::NewCs>()).collect::<Vec<_>>() {
+                self.order(Order::Start(cs?));
             }
             batch.into_iter().try_for_each(|_| self.answer().map(drop))?;
         }
@@ -96,7 +92,7 @@ trait Driver {
     }
 
     fn check_active(&mut self, servers: u32) -> Result<(), String> {
-        let MdsReply::Stat(stat) = self.ask(MdsRequest::ListServices)? else { return Err("no list".into()) };
+        let stat = self.ask(ask::ListServices)?;
         match stat.cs.iter().filter(|cs| cs.status == CsStatus::Active).count() {
             active if active == servers as usize => Ok(()),
             active => Err(format!("{active} of {servers} servers are active")),
@@ -187,12 +183,11 @@ impl Node for Counted {
 
 pub fn main(args: Args) -> Result<(), String> {
     let (answers, answered) = channel();
-    let (shards, shares) = (args.shards, !args.heartbeats_of_shards);
+    let shards = args.shards;
     match args.what {
         What::Idle { master, pid, seconds } => {
             let config = RingConfig::new("fleet", "/", wire::framing);
-            let fleet =
-                ring::spawn(config, move || Fleet::new(master, SERVERS_OF_HOST, shards, shares, answers));
+            let fleet = ring::spawn(config, move || Fleet::new(master, SERVERS_OF_HOST, shards, answers));
             let fleet = fleet.map_err(|error| format!("starting a thread: {error}"))?;
             let percent = idle(&mut Real(fleet.mailbox(), answered), args.servers, &pid, seconds);
             fleet.shutdown();
@@ -210,7 +205,7 @@ pub fn main(args: Args) -> Result<(), String> {
             let [mds, fleet] = hosts.map(|(name, ip)| world.add_host(name, ip));
             world.start(mds, Counted { master, client: None, is_counting: false });
             world.run_for(SETTLE);
-            world.start(fleet, Fleet::new(peer.addr, SERVERS_OF_HOST, shards, shares, answers));
+            world.start(fleet, Fleet::new(peer.addr, SERVERS_OF_HOST, shards, answers));
             place(&mut Simulated(world, fleet, answered), mds, args.servers, chunks)
         }
     }
@@ -227,15 +222,15 @@ fn idle(fleet: &mut Real, servers: u32, master: &Watched, seconds: u64) -> Resul
 
 fn place(fleet: &mut Simulated, mds: HostId, servers: u32, chunks: u32) -> Result<(), String> {
     fleet.start_servers(servers)?;
-    fleet.ask(MdsRequest::SetPolicy {
+    fleet.ask(ask::SetPolicy {
         file: ROOT,
         name: "replicas".into(),
         value: "3:2".into(),
         recursive: false,
     })?;
-    let session = MdsRequest::OpenSession { host: "vm".into(), mount_point: "/m".into(), nonce: 1 };
-    let MdsReply::Session { client, .. } = fleet.ask(session)? else { return Err("no session".into()) };
-    let create = MdsRequest::Create {
+    let session = ask::OpenSession { host: "vm".into(), mount_point: "/m".into(), nonce: 1 };
+    let client = fleet.ask(session)?.client;
+    let create = ask::Create {
         client,
         parent: ROOT,
         name: "image".into(),
@@ -247,12 +242,12 @@ fn place(fleet: &mut Simulated, mds: HostId, servers: u32, chunks: u32) -> Resul
         exclusive: true,
         open: true,
     };
-    let MdsReply::Created { attr, lease: Some(lease), .. } = fleet.ask(create)? else {
+    let ask::Created { attr, lease: Some(lease), .. } = fleet.ask(create)? else {
         return Err("no file".into());
     };
     fleet.0.message::<Counted>(mds, ());
     for first in 1..=chunks {
-        fleet.ask(MdsRequest::Allocate { client, file: attr.file, lease, first, count: 1 })?;
+        fleet.ask(ask::Allocate { client, file: attr.file, lease, first, count: 1 })?;
         fleet.wait(PLACE_EVERY);
     }
     Ok(())

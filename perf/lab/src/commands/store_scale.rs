@@ -29,9 +29,6 @@ pub struct Args {
     capacity: u64,
     #[arg(long, default_value_t = 2)]
     shards: u16,
-    /// The map pages are in the slots of their chunks, as below feature level 9, and not in the pool.
-    #[arg(long)]
-    in_slots: bool,
     /// Fail if the start takes longer.
     #[arg(long, default_value_t = 10.0)]
     most_s: f64,
@@ -53,7 +50,6 @@ struct Planter {
     config: StoreConfig,
     chunks: Vec<ChunkId>,
     map_pages: u32,
-    level: wire::FeatureLevel,
     store: Option<Store>,
     planted: bool,
 }
@@ -69,7 +65,7 @@ impl Planter {
         }
         if store.is_ready() && !self.planted {
             self.planted = true;
-            store.set_level(self.level);
+            store.set_level(wire::FeatureLevel::NEWEST);
             for chunk in std::mem::take(&mut self.chunks) {
                 store.plant(chunk, self.map_pages, false);
             }
@@ -135,10 +131,10 @@ pub fn main(args: Args) -> Result<(), String> {
 fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
     std::fs::create_dir_all(cs).map_err(|e| format!("{}: {e}", cs.display()))?;
     let control = CsControl {
-        format: control::FORMAT,
+        format: control::format_at(wire::FeatureLevel::NEWEST),
         service: "cs".into(),
-        feature_level: wire::FeatureLevel::L1,
-        cluster_id: None,
+        feature_level: wire::FeatureLevel::NEWEST,
+        cluster_id: wire::ClusterInfo::of_new_cluster([1; 16]).id,
         cluster: CLUSTER.into(),
         id: CsId(1),
         host_id: [1; 16],
@@ -180,7 +176,6 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
                 .filter(|&c| shard_of(c, args.shards) == ShardIndex(shard))
                 .collect(),
             map_pages: args.chunk_size.div_ceil(MAP_PAGE_BYTES) as u32,
-            level: if args.in_slots { wire::FeatureLevel::L1 } else { wire::FeatureLevel::NEWEST },
             store: None,
             planted: false,
         };

@@ -1,9 +1,10 @@
 //! Clones of files.
 
-use super::{Created, Metadata, resolve, resolve_parent, set_xattr, volumes};
+use super::{Created, resolve, resolve_parent, set_xattr, volumes};
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
-use wire::mds_api::{CLONE_ORIGIN_XATTR, FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::ask;
+use wire::mds_api::{CLONE_ORIGIN_XATTR, FileAttr, FileKind};
 use wire::{ChunkId, ClientId, FileId, Status};
 
 /// The most that the master puts into one answer.
@@ -12,15 +13,7 @@ const CHUNKS_AT_ONCE: u32 = 4096;
 /// Refused if the name exists.
 pub fn create(link: &mut MdsLink, original: FileId, path: &str) -> Result<FileAttr> {
     let (parent, name) = resolve_parent(link, path)?;
-    match link.request(MdsRequest::Clone {
-        client: ClientId(0),
-        file: original,
-        parent,
-        name: name.into(),
-    })? {
-        MdsReply::Attr(attr) => Ok(attr),
-        _ => Err(Error::UnexpectedReply),
-    }
+    link.ask(ask::CloneFile { client: ClientId(0), file: original, parent, name: name.into() })
 }
 
 /// The same for a caller that may not have got the answer to its first try. The clone that it has made then is found,
@@ -50,9 +43,8 @@ pub fn create_or_find(link: &mut MdsLink, original: &FileAttr, path: &str) -> Re
 }
 
 fn recorded_origin(link: &mut MdsLink, file: FileId) -> Result<Option<Vec<u8>>> {
-    match link.request(MdsRequest::GetXattr { file, name: CLONE_ORIGIN_XATTR.into() }) {
-        Ok(MdsReply::Xattr { value }) => Ok(Some(value)),
-        Ok(_) => Err(Error::UnexpectedReply),
+    match link.ask(ask::GetXattr { file, name: CLONE_ORIGIN_XATTR.into() }) {
+        Ok(value) => Ok(Some(value)),
         Err(error) if error.status() == Some(Status::NoAttribute) => Ok(None),
         Err(error) => Err(error),
     }
@@ -75,8 +67,6 @@ fn is_unchanged_clone(link: &mut MdsLink, found: &FileAttr, original: &FileAttr)
 }
 
 fn chunks(link: &mut MdsLink, file: FileId, first: u32) -> Result<Vec<(u32, ChunkId)>> {
-    match link.request(MdsRequest::Map { file, first, count: CHUNKS_AT_ONCE })? {
-        MdsReply::Maps { chunks } => Ok(chunks.iter().map(|map| (map.index, map.chunk)).collect()),
-        _ => Err(Error::UnexpectedReply),
-    }
+    let chunks = link.ask(ask::Map { file, first, count: CHUNKS_AT_ONCE })?;
+    Ok(chunks.iter().map(|map| (map.index, map.chunk)).collect())
 }

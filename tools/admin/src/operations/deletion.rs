@@ -5,12 +5,12 @@
 
 use super::listing::Volume;
 use super::snapshots::{self, Snapshot};
-use super::{Metadata, remove, resolve, resolve_file, split, volumes};
+use super::{remove, resolve, resolve_file, split, volumes};
 use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result, properties};
 use std::time::Instant;
-use wire::mds_api::{MdsRequest, MirrorRole, SnapshotInfo, mode_bits};
-use wire::property::PropertyRequest;
+use wire::ask;
+use wire::mds_api::{MirrorRole, SnapshotInfo, mode_bits};
 use wire::schedule::SNAPSHOT_SCHEDULE;
 use wire::{FileId, Status};
 
@@ -124,13 +124,12 @@ impl Deletion {
         if self.schedule.is_none() {
             return Ok(());
         }
-        let set = PropertyRequest::Set {
+        link.ask(ask::SetProperty {
             file: self.file(),
             name: SNAPSHOT_SCHEDULE.into(),
             value,
             recursive: false,
-        };
-        link.request(MdsRequest::Properties(Box::new(set))).map(drop)
+        })
     }
 
     fn remove_volume(&self, link: &mut MdsLink) -> Result<Vec<Snapshot>> {

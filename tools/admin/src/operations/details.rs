@@ -2,13 +2,13 @@
 
 use super::listing::{self, Volume};
 use super::snapshots::{self, Snapshot};
-use super::{Metadata, resolve, resolve_file};
+use super::{resolve, resolve_file};
 use crate::mds_link::MdsLink;
-use crate::{Error, Result, coding, properties};
+use crate::{Result, properties};
 use serde::Serialize;
-use wire::Feature;
-use wire::coding::{CodingRequest, CodingStat};
-use wire::mds_api::{ChunkCounts, MdsReply, MdsRequest};
+use wire::ask;
+use wire::coding::CodingStat;
+use wire::mds_api::ChunkCounts;
 use wire::property::{self, LAST_BACKUP, Property, QUOTA_USED};
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -75,13 +75,8 @@ pub fn of(link: &mut MdsLink, path: &str) -> Result<Details> {
     // The volume has the age of its backup.
     attributes.retain(|attribute| attribute.name != LAST_BACKUP);
     snapshot_list.sort_by_key(|snapshot| snapshot.created_ms);
-    let MdsReply::Chunks(chunks) = link.request(MdsRequest::FileChunks { file: attr.file })? else {
-        return Err(Error::UnexpectedReply);
-    };
-    let coding = match link.has_answered_below(Feature::ErasureCoding.level()) {
-        true => None,
-        false => Some(coding::progress(link, CodingRequest::Progress { file: attr.file })?.space),
-    };
+    let chunks = link.ask(ask::FileChunks { file: attr.file })?;
+    let coding = link.ask(ask::CodingProgress { file: attr.file })?.space;
     let policy = wire::attribute::Policy::from(attr.replicas);
     Ok(Details {
         volume,
@@ -92,7 +87,7 @@ pub fn of(link: &mut MdsLink, path: &str) -> Result<Details> {
         modified_ms: u64::try_from(attr.mtime_ns / 1_000_000).unwrap_or(0),
         attributes,
         chunks,
-        coding: coding.filter(|space| !space.is_empty()),
+        coding: Some(coding).filter(|space| !space.is_empty()),
         snapshot_list,
     })
 }

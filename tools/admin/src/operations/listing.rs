@@ -1,20 +1,18 @@
 //! The list of volumes, as `volume list`, `top`, the dashboard and the HTTP API show it: what the master knows of each
 //! file, joined with what the daemons report of the attached ones.
 
-use super::{Metadata, by_files, resolve, resolve_file};
+use super::{by_files, resolve, resolve_file};
 use crate::display::Mood;
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use wire::mds_api::{
-    AttachedVolume, AttachmentRecord, AttachmentState, MdsReply, MdsRequest, VolumeInfo, VolumePage,
-    VolumeReply, VolumeRequest,
-};
+use wire::ask::{self, Space};
+use wire::mds_api::{AttachedVolume, AttachmentRecord, AttachmentState, VolumeInfo};
 use wire::space::FileSpace;
-use wire::usage::{MAX_FILES, UsageReply, UsageRequest};
-use wire::{Feature, FileId, ROOT};
+use wire::usage::MAX_FILES;
+use wire::{FileId, ROOT};
 
 /// Requests for one page: a million names.
 const MAX_REQUESTS_PER_PAGE: usize = 50;
@@ -28,13 +26,12 @@ pub struct Volume {
     pub size_bytes: u64,
     /// The space of one replica, as du shows it.
     pub used_bytes: u64,
-    /// The part of used_bytes that it has written since it was cloned, or since its last snapshot. This and the next two are
-    /// null below feature level 9.
-    pub own_bytes: Option<u64>,
+    /// The part of used_bytes that it has written since it was cloned, or since its last snapshot.
+    pub own_bytes: u64,
     /// The rest, which a template, a clone or a snapshot has too.
-    pub shared_bytes: Option<u64>,
+    pub shared_bytes: u64,
     /// What only snapshots keep of it.
-    pub snapshots_bytes: Option<u64>,
+    pub snapshots_bytes: u64,
     /// The state of its worst chunk.
     #[schemars(extend("enum" = ["healthy", "standby", "degraded", "urgent", "blocked", "offline", "damaged", "unknown"]))]
     pub health: &'static str,
@@ -104,7 +101,7 @@ impl Volume {
         info: VolumeInfo,
         attachments: &[AttachedVolume],
         records: &[AttachmentRecord],
-        space: Option<FileSpace>,
+        space: FileSpace,
     ) -> Volume {
         let health = info.health();
         let mut hosts = info.hosts;
@@ -125,15 +122,15 @@ impl Volume {
             reading.saturating_add(load.write_latency_us.saturating_mul(load.per_s.writes)).checked_div(iops)
         });
         // The space is of a later answer, and its parts must add up to the used bytes.
-        let shared_bytes = space.map(|space| space.shared_bytes().min(info.used_bytes));
+        let shared_bytes = space.shared_bytes().min(info.used_bytes);
         Volume {
             id: info.file.0,
             path: join(top, &info.path),
             size_bytes: info.size_bytes,
             used_bytes: info.used_bytes,
-            own_bytes: shared_bytes.map(|shared| info.used_bytes - shared),
+            own_bytes: info.used_bytes - shared_bytes,
             shared_bytes,
-            snapshots_bytes: space.map(|space| space.snapshots_bytes),
+            snapshots_bytes: space.snapshots_bytes,
             health,
             host: hosts.first().cloned(),
             hosts,
@@ -193,10 +190,10 @@ pub struct Totals {
     /// The sum of the sizes of the volumes.
     pub provisioned_bytes: u64,
     pub used_bytes: u64,
-    /// This and the next two are sums over the volumes, and null below feature level 9.
-    pub own_bytes: Option<u64>,
-    pub shared_bytes: Option<u64>,
-    pub snapshots_bytes: Option<u64>,
+    /// This and the next two are sums over the volumes.
+    pub own_bytes: u64,
+    pub shared_bytes: u64,
+    pub snapshots_bytes: u64,
     /// The nearest quota, or else the data that the cluster holds and can still take.
     pub capacity_bytes: u64,
     pub available_bytes: u64,
@@ -210,17 +207,10 @@ pub struct Listing {
     pub totals: Totals,
 }
 
-fn ask_page(link: &mut MdsLink, top: FileId, after: String, limit: u32) -> Result<VolumePage> {
-    match link.request(MdsRequest::ListVolumes { top, after, limit })? {
-        MdsReply::VolumePage(page) => Ok(*page),
-        _ => Err(Error::UnexpectedReply),
-    }
-}
-
 fn ask_all(link: &mut MdsLink, top: FileId) -> Result<Vec<VolumeInfo>> {
     let (mut all, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
-        let page = ask_page(link, top, after, u32::MAX)?;
+        let page = link.ask(ask::ListVolumes { top, after, limit: u32::MAX })?;
         all.extend(page.volumes);
         next = page.next;
     }
@@ -228,34 +218,15 @@ fn ask_all(link: &mut MdsLink, top: FileId) -> Result<Vec<VolumeInfo>> {
 }
 
 fn ask_records(link: &mut MdsLink, top: FileId, after: FileId) -> Result<by_files::Page<AttachmentRecord>> {
-    if link.has_answered_below(Feature::RecordedOwners.level()) {
-        return Ok((Vec::new(), None));
-    }
-    let MdsReply::Volumes(reply) =
-        link.request(VolumeRequest::Records { top, after, host: String::new() }.into())?
-    else {
-        return Err(Error::UnexpectedReply);
-    };
-    let VolumeReply::Records { volumes, next } = *reply else { return Err(Error::UnexpectedReply) };
+    let (volumes, next) = link.ask(ask::ListAttachmentRecords { top, after, host: String::new() })?;
     let rows = volumes.into_iter().flat_map(|volume| std::iter::repeat(volume.file).zip(volume.records));
     Ok((rows.collect(), next))
 }
 
-/// Whether the cluster of the last answer tells own, shared and snapshots' bytes.
-fn counts_space(link: &MdsLink) -> bool {
-    link.cluster_info().level.has(Feature::SpaceCounts)
-}
-
-/// Empty below the feature level that counts.
 fn ask_spaces(link: &mut MdsLink, files: &[FileId]) -> Result<HashMap<FileId, FileSpace>> {
     let mut all = HashMap::new();
-    if !counts_space(link) {
-        return Ok(all);
-    }
     for files in files.chunks(MAX_FILES) {
-        let request = MdsRequest::Usage(Box::new(UsageRequest::Spaces { files: files.to_vec() }));
-        let MdsReply::Usage(reply) = link.request(request)? else { return Err(Error::UnexpectedReply) };
-        let UsageReply::Spaces(spaces) = *reply else { return Err(Error::UnexpectedReply) };
+        let spaces = link.ask(ask::FileSpaces { files: files.to_vec() })?;
         all.extend(files.iter().copied().zip(spaces));
     }
     Ok(all)
@@ -270,7 +241,7 @@ fn files_of(infos: &[VolumeInfo]) -> Vec<FileId> {
 fn describe(link: &mut MdsLink, path: &str, top: FileId, infos: Vec<VolumeInfo>) -> Result<Vec<Volume>> {
     let files = files_of(&infos);
     let attachments = by_files::rows_of(top, &files, |top, after| {
-        let (page, next) = crate::attached::page(link, top, after)?;
+        let (page, next) = link.ask(ask::ListAttached { top, after })?;
         Ok((page.into_iter().map(|attached| (attached.report.file, attached)).collect(), next))
     })?;
     let records = by_files::rows_of(top, &files, |top, after| ask_records(link, top, after))?;
@@ -286,7 +257,8 @@ fn describe(link: &mut MdsLink, path: &str, top: FileId, infos: Vec<VolumeInfo>)
         }
         let attached = attachments.get(&info.file).map_or(&[][..], Vec::as_slice);
         let records = records.get(&info.file).map_or(&[][..], Vec::as_slice);
-        let space = spaces.get(&info.file).copied();
+        let space =
+            *spaces.get(&info.file).ok_or(Error::IncompleteReply { what: "the space of a volume" })?;
         volumes.push(Volume::new(path, info, attached, records, space));
     }
     Ok(volumes)
@@ -296,7 +268,7 @@ fn describe(link: &mut MdsLink, path: &str, top: FileId, infos: Vec<VolumeInfo>)
 pub fn one(link: &mut MdsLink, path: &str) -> Result<Volume> {
     let file = resolve_file(link, path)?.file;
     let infos = ask_all(link, file)?;
-    describe(link, path, file, infos)?.pop().ok_or(Error::UnexpectedReply)
+    describe(link, path, file, infos)?.pop().ok_or(Error::IncompleteReply { what: "the volume" })
 }
 
 /// At most `limit` volumes behind the position `after`, and the position of the next page.
@@ -311,7 +283,8 @@ pub fn page(
     for _ in 0..MAX_REQUESTS_PER_PAGE {
         let wanted = limit - infos.len() as u32;
         let Some(after) = next.take_if(|_| wanted > 0) else { break };
-        let page = ask_page(link, top, after, wanted).map_err(|error| error.about(path))?;
+        let page =
+            link.ask(ask::ListVolumes { top, after, limit: wanted }).map_err(|error| error.about(path))?;
         infos.extend(page.volumes);
         next = page.next;
     }
@@ -324,49 +297,37 @@ pub fn all(link: &mut MdsLink, path: &str) -> Result<Listing> {
     let infos = ask_all(link, top).map_err(|error| error.about(path))?;
     let volumes = describe(link, path, top, infos)?;
     let (mut totals, mut seen) = (Totals::default(), HashSet::new());
-    [totals.own_bytes, totals.shared_bytes, totals.snapshots_bytes] = [counts_space(link).then_some(0); 3];
-    let add = |sum: Option<u64>, bytes: Option<u64>| Some(sum?.saturating_add(bytes?));
     for volume in volumes.iter().filter(|volume| seen.insert(volume.id)) {
         totals.volumes += 1;
         totals.in_use += u64::from(volume.host.is_some());
         totals.unhealthy += u64::from(volume.mood() != Mood::Plain);
         totals.provisioned_bytes = totals.provisioned_bytes.saturating_add(volume.size_bytes);
         totals.used_bytes = totals.used_bytes.saturating_add(volume.used_bytes);
-        totals.own_bytes = add(totals.own_bytes, volume.own_bytes);
-        totals.shared_bytes = add(totals.shared_bytes, volume.shared_bytes);
-        totals.snapshots_bytes = add(totals.snapshots_bytes, volume.snapshots_bytes);
+        totals.own_bytes = totals.own_bytes.saturating_add(volume.own_bytes);
+        totals.shared_bytes = totals.shared_bytes.saturating_add(volume.shared_bytes);
+        totals.snapshots_bytes = totals.snapshots_bytes.saturating_add(volume.snapshots_bytes);
     }
     let mut is_sole_user = top == ROOT;
-    (totals.capacity_bytes, totals.available_bytes) =
-        match link.request(MdsRequest::Usage(Box::new(UsageRequest::Space { file: top })))? {
-            // A confined node is not told what the cluster holds.
-            MdsReply::Fs(fs) if fs.files == 0 => (totals.used_bytes + fs.available_bytes, fs.available_bytes),
-            MdsReply::Fs(fs) => (fs.used_bytes + fs.available_bytes, fs.available_bytes),
-            MdsReply::Usage(reply) => {
-                let UsageReply::Quota { quota_bytes, available_bytes, .. } = *reply else {
-                    return Err(Error::UnexpectedReply);
-                };
-                let properties = crate::properties::of(link, top)?;
-                is_sole_user |= properties.iter().any(|property| property.name == wire::property::QUOTA);
-                (quota_bytes, available_bytes)
-            }
-            _ => return Err(Error::UnexpectedReply),
-        };
+    (totals.capacity_bytes, totals.available_bytes) = match link.ask(ask::GetSpace { file: top })? {
+        // A confined node is not told what the cluster holds.
+        Space::Cluster(fs) if fs.files == 0 => (totals.used_bytes + fs.available_bytes, fs.available_bytes),
+        Space::Cluster(fs) => (fs.used_bytes + fs.available_bytes, fs.available_bytes),
+        Space::Quota { quota_bytes, available_bytes, .. } => {
+            let properties = crate::properties::of(link, top)?;
+            is_sole_user |= properties.iter().any(|property| property.name == wire::property::QUOTA);
+            (quota_bytes, available_bytes)
+        }
+    };
     totals.overcommit = (is_sole_user && totals.capacity_bytes > 0)
         .then(|| totals.provisioned_bytes as f64 / totals.capacity_bytes as f64);
     Ok(Listing { volumes, totals })
 }
 
-/// What only snapshots keep of a file, or of the volumes below a directory. `None` below the feature level that counts.
-pub fn snapshots_bytes(link: &mut MdsLink, path: &str) -> Result<Option<u64>> {
+/// What only snapshots keep of a file, or of the volumes below a directory.
+pub fn snapshots_bytes(link: &mut MdsLink, path: &str) -> Result<u64> {
     let top = resolve(link, path)?.file;
-    if !counts_space(link) {
-        return Ok(None);
-    }
     let files = files_of(&ask_all(link, top)?);
-    Ok(Some(
-        ask_spaces(link, &files)?.values().map(|space| space.snapshots_bytes).fold(0, u64::saturating_add),
-    ))
+    Ok(ask_spaces(link, &files)?.values().map(|space| space.snapshots_bytes).fold(0, u64::saturating_add))
 }
 
 /// The path below `top` of a file that has a hard link outside the link's subtree; empty if `top` is that file.

@@ -13,20 +13,21 @@ pub mod volumes;
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
 use client::Cluster;
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::ask::{self, Request};
+use wire::mds_api::{FileAttr, FileKind};
 use wire::{ClientId, FileId, Status};
 
 /// A way to the master: a link, or the session of a [`Cluster`].
 pub trait Metadata {
-    fn request(&mut self, request: MdsRequest) -> Result<MdsReply>;
+    fn ask<R: Request>(&mut self, request: R) -> Result<R::Reply>;
 
-    /// Lends a client, for what needs the lease of a file.
+    /// Provides a client, for what needs the lease of a file.
     fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T>;
 }
 
 impl Metadata for MdsLink {
-    fn request(&mut self, request: MdsRequest) -> Result<MdsReply> {
-        self.ask(&request)
+    fn ask<R: Request>(&mut self, request: R) -> Result<R::Reply> {
+        MdsLink::ask(self, request)
     }
 
     fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
@@ -38,8 +39,8 @@ impl Metadata for MdsLink {
 }
 
 impl Metadata for Cluster {
-    fn request(&mut self, request: MdsRequest) -> Result<MdsReply> {
-        Ok(self.mds(request)?)
+    fn ask<R: Request>(&mut self, request: R) -> Result<R::Reply> {
+        Ok(R::reply(self.mds(request.into_message())?)?)
     }
 
     fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
@@ -56,17 +57,13 @@ pub struct Created<T> {
 
 /// Symbolic links are not followed.
 pub fn resolve(mds: &mut impl Metadata, path: &str) -> Result<FileAttr> {
-    match mds.request(MdsRequest::Resolve { path: path.into() }) {
-        Ok(MdsReply::Attr(attr)) => Ok(attr),
-        Ok(_) => Err(Error::UnexpectedReply),
-        Err(error) => match error.status() {
-            // The master's words name only a part of the path, or a file's number.
-            Some(status @ (Status::NotFound | Status::NotDirectory)) => {
-                Err(Error::Refused { status, detail: String::new() }.about(path))
-            }
-            _ => Err(error.about(path)),
-        },
-    }
+    mds.ask(ask::Resolve { path: path.into() }).map_err(|error| match error.status() {
+        // The master's words name only a part of the path, or a file's number.
+        Some(status @ (Status::NotFound | Status::NotDirectory)) => {
+            Error::Refused { status, detail: String::new() }.about(path)
+        }
+        _ => error.about(path),
+    })
 }
 
 pub fn resolve_file(mds: &mut impl Metadata, path: &str) -> Result<FileAttr> {
@@ -97,7 +94,7 @@ fn resolve_parent<'a>(link: &mut impl Metadata, path: &'a str) -> Result<(FileId
 /// Creates an empty file or directory, or finds one of that kind.
 fn create(link: &mut impl Metadata, path: &str, kind: FileKind, mode: u32) -> Result<Created<FileAttr>> {
     let (parent, name) = resolve_parent(link, path)?;
-    let request = MdsRequest::Create {
+    let request = ask::Create {
         client: ClientId(0),
         parent,
         name: name.into(),
@@ -109,9 +106,8 @@ fn create(link: &mut impl Metadata, path: &str, kind: FileKind, mode: u32) -> Re
         exclusive: true,
         open: false,
     };
-    match link.request(request) {
-        Ok(MdsReply::Created { attr, .. }) => Ok(Created { value: attr, is_new: true }),
-        Ok(_) => Err(Error::UnexpectedReply),
+    match link.ask(request) {
+        Ok(created) => Ok(Created { value: created.attr, is_new: true }),
         Err(error) if error.status() == Some(Status::Exists) => match resolve(link, path)? {
             attr if attr.kind == kind => Ok(Created { value: attr, is_new: false }),
             _ => Err(Error::ExistsAsOtherKind { path: path.into() }),
@@ -136,7 +132,7 @@ pub fn create_parents(link: &mut MdsLink, path: &str) -> Result<()> {
 }
 
 pub fn set_xattr(mds: &mut impl Metadata, file: FileId, name: &str, value: Vec<u8>) -> Result<()> {
-    let request = MdsRequest::SetXattr {
+    let request = ask::SetXattr {
         client: ClientId(0),
         file,
         name: name.into(),
@@ -144,14 +140,14 @@ pub fn set_xattr(mds: &mut impl Metadata, file: FileId, name: &str, value: Vec<u
         create_only: false,
         replace_only: false,
     };
-    mds.request(request).map(drop)
+    mds.ask(request)
 }
 
 /// Removes a file, or an empty directory.
 pub fn remove(link: &mut MdsLink, path: &str, directory: bool) -> Result<()> {
     let (parent, name) = resolve_parent(link, path)?;
-    let request = MdsRequest::Unlink { client: ClientId(0), parent, name: name.into(), directory };
-    link.request(request).map(drop).map_err(|error| error.about(path))
+    let request = ask::Unlink { client: ClientId(0), parent, name: name.into(), directory };
+    link.ask(request).map(drop).map_err(|error| error.about(path))
 }
 
 #[cfg(test)]

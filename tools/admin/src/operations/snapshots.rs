@@ -3,10 +3,8 @@
 use super::Metadata;
 use crate::{Error, Result};
 use std::collections::HashSet;
-use wire::mds_api::{
-    ListedSnapshot, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotPosition, SnapshotReply,
-    SnapshotRequest,
-};
+use wire::ask;
+use wire::mds_api::{ListedSnapshot, SnapshotId, SnapshotInfo, SnapshotPosition};
 use wire::{ClientId, FileId, Status};
 
 /// A snapshot, as `--json` and the HTTP API show it.
@@ -43,23 +41,9 @@ impl Snapshot {
     }
 }
 
-fn request(mds: &mut impl Metadata, request: SnapshotRequest) -> Result<MdsReply> {
-    mds.request(MdsRequest::Snapshot(Box::new(request)))
-}
-
-fn query(mds: &mut impl Metadata, query: SnapshotRequest) -> Result<SnapshotReply> {
-    match request(mds, query)? {
-        MdsReply::Snapshot(reply) => Ok(*reply),
-        _ => Err(Error::UnexpectedReply),
-    }
-}
-
 /// The oldest first.
 pub fn list(mds: &mut impl Metadata, file: FileId) -> Result<Vec<SnapshotInfo>> {
-    match query(mds, SnapshotRequest::List { file })? {
-        SnapshotReply::List(all) => Ok(all),
-        _ => Err(Error::UnexpectedReply),
-    }
+    mds.ask(ask::ListSnapshots { file })
 }
 
 /// The wanted ones of `top` and of all below it, in the order of their paths. A file with several names counts once.
@@ -72,9 +56,7 @@ pub fn list_below(
     let mut roots = HashSet::new();
     let mut next = Some(SnapshotPosition::default());
     while let Some(after) = next {
-        let SnapshotReply::Page(page) = query(mds, SnapshotRequest::ListBelow { top, after })? else {
-            return Err(Error::UnexpectedReply);
-        };
+        let page = mds.ask(ask::ListSnapshotsBelow { top, after })?;
         next = page.next;
         let wanted = page.snapshots.into_iter().filter(|listed| is_wanted(&listed.info));
         all.extend(wanted.filter(|listed| roots.insert(listed.info.root)));
@@ -90,35 +72,28 @@ pub fn find(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<Snapsho
 /// Refused if the name exists.
 pub fn create(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
     let id = SnapshotId(shards::host::random_bytes());
-    match query(mds, SnapshotRequest::Create { file, source: file, name: name.into(), id, created_ms: None })?
-    {
-        SnapshotReply::List(mut one) if one.len() == 1 => Ok(one.remove(0)),
-        _ => Err(Error::UnexpectedReply),
-    }
+    mds.ask(ask::CreateSnapshot { file, source: file, name: name.into(), id, created_ms: None })
 }
 
 pub fn rollback(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
     let snapshot = find(mds, file, name)?;
-    request(mds, SnapshotRequest::Rollback { client: ClientId(0), file, to: snapshot.root }).map(|_| snapshot)
+    mds.ask(ask::Rollback { client: ClientId(0), file, to: snapshot.root }).map(|()| snapshot)
 }
 
 pub fn delete(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
     let snapshot = find(mds, file, name)?;
-    request(mds, SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id }).map(|_| snapshot)
+    mds.ask(ask::DeleteSnapshot { client: ClientId(0), file, id: snapshot.id }).map(|()| snapshot)
 }
 
 /// Deletes one that was listed before. False if it has gone since, as the oldest of a schedule does.
 pub fn delete_listed(mds: &mut impl Metadata, file: FileId, snapshot: &SnapshotInfo) -> Result<bool> {
-    match request(mds, SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id }) {
+    match mds.ask(ask::DeleteSnapshot { client: ClientId(0), file, id: snapshot.id }) {
         Err(error) if error.status() == Some(Status::NotFound) => Ok(false),
-        answer => answer.map(|_| true),
+        answer => answer.map(|()| true),
     }
 }
 
 /// For a file in a snapshot, the one that it was taken of.
 pub fn origin(mds: &mut impl Metadata, file: FileId) -> Result<Option<FileId>> {
-    match query(mds, SnapshotRequest::Origins { files: vec![file] })? {
-        SnapshotReply::Origins(origins) => Ok(origins.into_iter().next().flatten()),
-        _ => Err(Error::UnexpectedReply),
-    }
+    Ok(mds.ask(ask::SnapshotOrigins { files: vec![file] })?.into_iter().next().flatten())
 }

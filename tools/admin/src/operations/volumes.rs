@@ -5,12 +5,10 @@ use super::{Created, Metadata, resolve_file, set_xattr, split};
 use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result};
 use std::time::Instant;
+use wire::ask;
 use wire::mds_api::{
-    Export, HostReply, HostRequest, MdsReply, RecordedVolume, VolumeRequest, recorded_volumes,
-};
-use wire::mds_api::{
-    FileKind, LeaseMode, MIN_VOLUME_BYTES, MdsRequest, VOLUME_SECTOR_BYTES, VOLUME_XATTR, is_volume,
-    is_volume_size,
+    AttachmentChange, Export, FileKind, LeaseMode, MIN_VOLUME_BYTES, RecordedVolume, VOLUME_SECTOR_BYTES,
+    VOLUME_XATTR, is_volume, is_volume_size,
 };
 use wire::{FileId, Status};
 
@@ -60,7 +58,7 @@ pub fn create(mds: &mut impl Metadata, path: &str, size_bytes: u64) -> Result<Cr
     let former = match attr.size_bytes {
         0 => {
             // No daemon serves an empty file. The request only makes this link the author of the size in the audit log.
-            let _ = mds.request(VolumeRequest::Grow { file: attr.file, size_bytes, id: 0 }.into());
+            let _ = mds.ask(ask::GrowVolume { file: attr.file, size_bytes, id: 0 });
             set_size(mds, attr.file, size_bytes, |now| now == 0).map_err(|error| error.about(path))?
         }
         former => former,
@@ -90,11 +88,8 @@ pub(super) fn counts_as_volume(
     if is_volume(name, size_bytes, |_| false) {
         return Ok(true);
     }
-    match mds.request(MdsRequest::ListXattr { file }) {
-        Ok(MdsReply::XattrNames { names }) => {
-            Ok(is_volume(name, size_bytes, |wanted| names.iter().any(|found| found == wanted)))
-        }
-        Ok(_) => Err(Error::UnexpectedReply),
+    match mds.ask(ask::ListXattr { file }) {
+        Ok(names) => Ok(is_volume(name, size_bytes, |wanted| names.iter().any(|found| found == wanted))),
         Err(error) if error.status() == Some(Status::NotFound) => Ok(false),
         Err(error) => Err(error),
     }
@@ -172,23 +167,22 @@ pub(super) fn unused(link: &mut MdsLink, path: &str) -> Result<Volume> {
     }
 }
 
-/// The programs that have to serve a file, and don't. None below the feature level that records them.
-pub fn unserved(link: &mut MdsLink, file: wire::FileId) -> Result<Vec<Export>> {
-    match link.request(HostRequest::Unserved { file }.into()) {
-        Ok(MdsReply::Hosts(reply)) => match *reply {
-            HostReply::Unserved(exports) => Ok(exports),
-            _ => Err(Error::UnexpectedReply),
-        },
-        Ok(_) => Err(Error::UnexpectedReply),
-        Err(error) if error.status() == Some(wire::Status::NotSupported) => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+/// The programs that have to serve a file, and don't.
+pub fn unserved(link: &mut MdsLink, file: FileId) -> Result<Vec<Export>> {
+    link.ask(ask::UnservedExports { file })
 }
 
-/// The recorded attachments at or below `top`: those of one host, unless that is empty. None below their feature level.
+/// The recorded attachments at or below `top`: those of one host, unless that is empty.
 pub fn records(link: &mut MdsLink, top: FileId, host: &str) -> Result<Vec<RecordedVolume>> {
-    if link.has_answered_below(wire::Feature::RecordedOwners.level()) {
-        return Ok(Vec::new());
+    let (mut all, mut from) = (Vec::new(), Some(FileId(0)));
+    while let Some(after) = from {
+        let (volumes, next) = link.ask(ask::ListAttachmentRecords { top, after, host: host.into() })?;
+        all.extend(volumes);
+        from = next;
     }
-    recorded_volumes(top, host, |request| link.request(request))?.ok_or(Error::UnexpectedReply)
+    Ok(all)
+}
+
+pub fn change_attachment(link: &mut MdsLink, file: FileId, change: AttachmentChange) -> Result<()> {
+    link.ask(ask::ChangeAttachment { client: wire::ClientId(0), file, change: Box::new(change) })
 }

@@ -93,7 +93,7 @@ impl Service {
                 Ok(Call { link, rights, token: token.id })
             }
             Err(error) if error.status() == Some(Status::WrongPassword) => Err(error.into()),
-            // Such as a node that is no administrator, or a cluster that is not finalized.
+            // Such as a node that is no administrator.
             Err(error) => Err(Problem::Unavailable(error)),
         }
     }

@@ -91,11 +91,11 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Route::table("/usage-records", list_usage_records)
             .named("status", "listUsageRecords")
             .summary("Lists the space, requests and stalls of each volume in each hour")
-            .note("JSON comes in pages. CSV has the whole period, and is refused above 16 MiB. Needs feature level 9."),
+            .note("JSON comes in pages. CSV has the whole period, and is refused above 16 MiB."),
         Route::new("GET", "/audit", list_audit_entries)
             .named("status", "listAuditEntries")
             .summary("Lists who has changed what at and below a path")
-            .note("A confined token sees the changes in its directory, and no authors but its own. Needs feature level 9."),
+            .note("A confined token sees the changes in its directory, and no authors but its own."),
         Route::new("GET", "/health", get_health)
             .named("status", "getHealth")
             .summary("Shows the health of the cluster")
@@ -296,7 +296,7 @@ fn list_audit_entries(call: &mut Call, query: AuditQuery, _: NoBody) -> Reply<Au
 }
 
 fn get_health(call: &mut Call, _: (), _: NoBody) -> Reply<Health> {
-    Ok(admin::health::ask(&mut call.link)?.into())
+    Ok(call.link.ask(wire::ask::GetHealth)?.into())
 }
 
 fn get_token(call: &mut Call, _: (), _: NoBody) -> Reply<Token> {

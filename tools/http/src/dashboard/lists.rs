@@ -6,7 +6,7 @@ use super::feed::{Feed, Snapshot};
 use super::topology::natural;
 use admin::display::{Mood, cs_mood, cs_status};
 use admin::mds_link::MdsLink;
-use admin::operations::{self, Metadata, listing};
+use admin::operations::{self, listing};
 use admin::replica_writes::ReplicaWrites;
 use iscsi_records::record::{Target, check_iqn};
 use serde_json::{Value, json};
@@ -14,8 +14,9 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use web::Request;
+use wire::ask;
 use wire::drive::{Drive, ServerDrives};
-use wire::mds_api::{CsInfo, CsStatus, DirEntry, MdsReply, MdsRequest, MirrorRequest};
+use wire::mds_api::{CsInfo, CsStatus, DirEntry};
 use wire::{FileId, ROOT, Status};
 
 const ROWS_PER_PAGE: usize = 100;
@@ -115,9 +116,9 @@ fn sort_key(value: &Value) -> Vec<(&str, u64)> {
 }
 
 fn hosts(link: &mut MdsLink, _: &Path) -> Outcome<List> {
-    let mut stat = link.stat(&MdsRequest::ClusterStat)?;
+    let mut stat = link.ask(ask::GetClusterStat)?;
     ReplicaWrites::ask(link).add_to(&mut stat);
-    let overview = admin::health::ask_overview(link)?;
+    let overview = link.ask(ask::GetOverview)?;
     let rows = super::hosts::rows(&overview.hosts, &stat, &admin::drives::ask(link)?);
     Ok(List::sorted("host", rows, Value::Null))
 }
@@ -134,7 +135,7 @@ fn volumes(link: &mut MdsLink, _: &Path) -> Outcome<List> {
 }
 
 fn drives(link: &mut MdsLink, _: &Path) -> Outcome<List> {
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let stat = link.ask(ask::GetClusterStat)?;
     let known = admin::drives::ask(link)?;
     let servers = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped);
     let rows = servers.map(|cs| drive_row(cs, &known.get(&cs.cs).cloned().unwrap_or_default()));
@@ -157,9 +158,7 @@ fn drive_row(cs: &CsInfo, ServerDrives { data, journal }: &ServerDrives) -> Valu
 }
 
 fn mirrors(link: &mut MdsLink, _: &Path) -> Outcome<List> {
-    let MdsReply::Mirrors(all) = link.ask(&MirrorRequest::List { directory: ROOT }.into())? else {
-        return Err(admin::Error::UnexpectedReply.into());
-    };
+    let all = link.ask(ask::ListMirrors { directory: ROOT })?;
     let rows = all.iter().map(|info| {
         let mirror = &info.mirror;
         let is_late = mirror.max_lag_s != 0 && info.lag_s > mirror.max_lag_s;
@@ -183,10 +182,9 @@ fn targets(link: &mut MdsLink, etc: &Path) -> Outcome<List> {
     for directory in directories.iter().filter(|entry| check_iqn(&entry.name).is_ok()) {
         let file = directory.attr.file;
         let name = format!("{}target", iscsi_records::store::RECORD);
-        let target: Target = match link.request(MdsRequest::GetXattr { file, name }) {
-            Ok(MdsReply::Xattr { value }) => serde_json::from_slice(&value)
+        let target: Target = match link.ask(ask::GetXattr { file, name }) {
+            Ok(value) => serde_json::from_slice(&value)
                 .map_err(|source| FetchError::TargetRecord { iqn: directory.name.clone(), source })?,
-            Ok(_) => return Err(admin::Error::UnexpectedReply.into()),
             // It is just being created, or deleted.
             Err(error) if matches!(error.status(), Some(Status::NoAttribute | Status::NotFound)) => continue,
             Err(error) => return Err(error.into()),
@@ -224,11 +222,7 @@ fn entries(link: &mut MdsLink, directory: FileId) -> Outcome<Vec<DirEntry>> {
     let mut all: Vec<DirEntry> = Vec::new();
     loop {
         let after = all.last().map(|entry| entry.name.clone()).unwrap_or_default();
-        let MdsReply::Entries { entries, more } =
-            link.ask(&MdsRequest::ReadDir { directory, after, limit: 1000 })?
-        else {
-            return Err(admin::Error::UnexpectedReply.into());
-        };
+        let (entries, more) = link.ask(ask::ReadDir { directory, after, limit: 1000 })?;
         all.extend(entries);
         if !more {
             return Ok(all);

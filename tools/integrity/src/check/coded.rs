@@ -10,10 +10,9 @@ use admin::mds_link::MdsLink;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
-use wire::coding::{
-    Base, CodedChunk, CodingRequest, CodingStage, FragmentInfo, FragmentState, HEADER_BLOCK, digest,
-};
-use wire::mds_api::{ChunkMap, MdsRequest};
+use wire::ask;
+use wire::coding::{Base, CodedChunk, CodingStage, FragmentInfo, FragmentState, HEADER_BLOCK, digest};
+use wire::mds_api::ChunkMap;
 use wire::{BlockCrc, ChunkId, CsId, DataMeta, Epoch, Status};
 
 /// A chunk whose base or fragments change while it is checked is looked at again, at most so often.
@@ -231,9 +230,7 @@ fn rebuild(link: &mut MdsLink, coded: &CodedChunk, fragment: ChunkId, deadline: 
             (Some(_), None) if info.state == FragmentState::Damaged && began.elapsed() > PLACED_WITHIN => {
                 return Err(Error::FragmentStillDamaged);
             }
-            (Some(_), None) => {
-                _ = link.ask(&MdsRequest::Coding(Box::new(CodingRequest::Verify { fragment })))?
-            }
+            (Some(_), None) => link.ask(ask::VerifyFragment { fragment })?,
         }
         std::thread::sleep(LOOK_EVERY.max(began.elapsed() / 4));
     }

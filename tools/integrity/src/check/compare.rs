@@ -158,7 +158,7 @@ fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Result<Look
         all.push((replica.cs, sums));
         let version = match answer.head.status {
             Status::UnknownChunk => Some(Version::default()),
-            // A server of release 0.1 tells zeros.
+            // Zeros do not show that a replica is outdated.
             _ => DataMeta::decode(&answer.meta)
                 .ok()
                 .map(|meta| Version::told_by(&meta))

@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
-use wire::mds_api::{ChunkMap, CsStatus, ExplainTarget, Explanation, MdsRequest};
+use wire::ask;
+use wire::mds_api::{ChunkMap, CsStatus, ExplainTarget, Explanation};
 use wire::{ChunkId, CsId};
 
 /// Servers that were down may be back after this time.
@@ -152,7 +153,7 @@ fn check_next(
 }
 
 fn servers_down(link: &mut MdsLink) -> admin::Result<BTreeSet<CsId>> {
-    let stat = link.stat(&MdsRequest::ListServices)?;
+    let stat = link.ask(ask::ListServices)?;
     Ok(stat.cs.iter().filter(|cs| cs.status != CsStatus::Active).map(|cs| cs.cs).collect())
 }
 

@@ -8,8 +8,9 @@ use super::{Error, Result};
 use admin::mds_link::MdsLink;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use wire::mds_api::{ChunkMap, MdsReply, MdsRequest};
-use wire::{CsId, Feature, Status};
+use wire::ask;
+use wire::mds_api::ChunkMap;
+use wire::{CsId, Status};
 
 /// How long a replica may take to repair a window.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,13 +18,8 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Repairs what is certain. Returns a message for each replica.
 pub fn repair_chunk(link: &mut MdsLink, map: &mut ChunkMap, verdict: &Verdict) -> Vec<String> {
     let mut told = Vec::new();
-    let mut to_backfill = verdict.outdated.clone();
-    if link.cluster_info().level.has(Feature::ReplicaComparison) {
-        for (cs, window) in verdict.damaged.iter().filter(|(cs, _)| !verdict.outdated.contains(cs)) {
-            told.push(repair_blocks(link, map, *cs, window).unwrap_or_else(|why| format!("CS#{cs}: {why}")));
-        }
-    } else if verdict.undecided.is_empty() {
-        to_backfill.extend(verdict.damaged.keys());
+    for (cs, window) in verdict.damaged.iter().filter(|(cs, _)| !verdict.outdated.contains(cs)) {
+        told.push(repair_blocks(link, map, *cs, window).unwrap_or_else(|why| format!("CS#{cs}: {why}")));
     }
     if !verdict.undecided.is_empty() {
         told.push(
@@ -32,8 +28,8 @@ pub fn repair_chunk(link: &mut MdsLink, map: &mut ChunkMap, verdict: &Verdict) -
                 .into(),
         );
     }
-    if !to_backfill.is_empty() {
-        told.extend(have_backfilled(link, map, &to_backfill));
+    if !verdict.outdated.is_empty() {
+        told.extend(have_backfilled(link, map, &verdict.outdated));
     }
     told
 }
@@ -61,17 +57,15 @@ fn repair_blocks(link: &mut MdsLink, map: &ChunkMap, cs: CsId, windows: &[u32]) 
 /// Has replicas backfilled whole from one that is right everywhere. Returns a message for each.
 fn have_backfilled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>) -> Vec<String> {
     if map.grant.in_sync().all(|replica| bad.contains(&replica.cs)) {
-        let why = "no replica is right in all blocks: nothing was changed. Repair by blocks needs 'upgrade --finalize'";
-        return vec![why.into()];
+        return vec!["no replica is right in all blocks: nothing was changed".into()];
     }
     // The primary last: a replica that is right takes its place, and backfills the others.
     let primary = map.grant.primary().map(|primary| primary.cs);
     let (last, first): (Vec<CsId>, Vec<CsId>) = bad.iter().partition(|cs| Some(**cs) == primary);
     let mut told = Vec::new();
     for cs in first.into_iter().chain(last) {
-        let request = MdsRequest::ReportBadReplica { chunk: map.chunk, epoch: map.epoch, cs };
-        told.push(match link.ask(&request) {
-            Ok(MdsReply::Maps { chunks }) => {
+        told.push(match link.ask(ask::ReportBadReplica { chunk: map.chunk, epoch: map.epoch, cs }) {
+        Ok(chunks) => {
                 if let Some(newer) = chunks.into_iter().find(|newer| newer.chunk == map.chunk) {
                     *map = newer;
                 }
@@ -82,7 +76,6 @@ fn have_backfilled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>)
                     ),
                 }
             }
-            Ok(other) => format!("CS#{cs}: unexpected answer {other:?}"),
             Err(why) => why.to_string(),
         });
     }

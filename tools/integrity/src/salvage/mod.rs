@@ -23,12 +23,10 @@ use shards::BLOCK_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
+use wire::ask;
 use wire::coding::PlacedBase;
-use wire::mds_api::{
-    Ancestor, MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, SalvageRequest, Salvaged, UnreadableChunk,
-    UnreadablePage, WhatIfReply, WhatIfRequest,
-};
-use wire::{ChunkId, Feature, FileId};
+use wire::mds_api::{Ancestor, MAX_WHAT_IF_PATHS, Salvaged, UnreadableChunk};
+use wire::{ChunkId, FileId};
 use write::{Copy, Session};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -49,29 +47,12 @@ pub struct Finding {
     pub losses: Result<Losses>,
 }
 
-fn ask(link: &mut MdsLink, request: SalvageRequest) -> Result<UnreadablePage> {
-    match link.ask(&MdsRequest::Salvage(Box::new(request)))? {
-        MdsReply::Unreadable(page) => Ok(*page),
-        _ => Err(admin::Error::UnexpectedReply.into()),
-    }
-}
-
-fn ancestors_of(link: &mut MdsLink, chunk: ChunkId) -> Result<Vec<(Ancestor, Option<PlacedBase>)>> {
-    if !link.cluster_info().level.has(Feature::Ancestry) {
-        return Ok(Vec::new());
-    }
-    match link.ask(&MdsRequest::Salvage(Box::new(SalvageRequest::Ancestors { chunk })))? {
-        MdsReply::Ancestors(ancestors) => Ok(ancestors),
-        _ => Err(admin::Error::UnexpectedReply.into()),
-    }
-}
-
-/// The chunks at or below `top` that can't be read. The cluster must have [`Feature::Salvage`].
+/// The chunks at or below `top` that can't be read.
 pub fn list(link: &mut MdsLink, top: FileId) -> Result<Vec<UnreadableChunk>> {
     let mut unreadable = Vec::new();
     let mut next = Some(ChunkId(0));
     while let Some(after) = next {
-        let page = ask(link, SalvageRequest::List { top, after })?;
+        let page = link.ask(ask::ListUnreadable { top, after })?;
         unreadable.extend(page.chunks);
         next = page.next;
     }
@@ -114,9 +95,7 @@ pub fn paths_of(link: &mut MdsLink, chunks: &[UnreadableChunk]) -> Result<BTreeM
         chunks.iter().flat_map(|chunk| &chunk.files).map(|(file, _)| *file).collect();
     let mut paths = BTreeMap::new();
     for page in Vec::from_iter(files).chunks(MAX_WHAT_IF_PATHS) {
-        let reply = link.ask(&MdsRequest::WhatIf(Box::new(WhatIfRequest::Paths(page.to_vec()))))?;
-        let MdsReply::WhatIf(reply) = reply else { return Err(admin::Error::UnexpectedReply.into()) };
-        let WhatIfReply::Paths(found) = *reply else { return Err(admin::Error::UnexpectedReply.into()) };
+        let found = link.ask(ask::FilePaths { files: page.to_vec() })?;
         paths.extend(page.iter().copied().zip(found));
     }
     Ok(paths)
@@ -147,7 +126,7 @@ fn read_all(
     chunk: &UnreadableChunk,
     take: &mut dyn FnMut(&mut MdsLink, u32, &[u8]) -> Result,
 ) -> Result<Losses> {
-    let ancestors = ancestors_of(link, chunk.chunk)?;
+    let ancestors = link.ask(ask::ListAncestors { chunk: chunk.chunk })?;
     let mut reader = Reader::new(link, chunk, &ancestors)?;
     let blocks = length_of(chunk).div_ceil(BLOCK) as u32;
     let mut losses = Losses::new();
@@ -168,7 +147,8 @@ fn read_all(
             .map(|(ancestor, _)| ancestor.chunk)
             .collect()
     };
-    if !vouched_for(&ancestors).is_subset(&vouched_for(&ancestors_of(link, chunk.chunk)?)) {
+    if !vouched_for(&ancestors).is_subset(&vouched_for(&link.ask(ask::ListAncestors { chunk: chunk.chunk })?))
+    {
         return Err(Error::AncestorChanged);
     }
     Ok(losses)
@@ -209,7 +189,7 @@ fn replace(
 
 /// Updates `chunk`. Returns false if it needs no salvage any more.
 fn describe(link: &mut MdsLink, chunk: &mut UnreadableChunk) -> Result<bool> {
-    let now = ask(link, SalvageRequest::Get { chunk: chunk.chunk })?.chunks.pop();
+    let now = link.ask(ask::GetUnreadable { chunk: chunk.chunk })?.chunks.pop();
     Ok(now.map(|now| *chunk = now).is_some())
 }
 
@@ -229,7 +209,7 @@ fn replace_with(link: &mut MdsLink, copy: &mut Copy, chunk: &UnreadableChunk) ->
         old_blocks: count(Quality::Old),
         lost_blocks: count(Quality::Lost),
     };
-    link.ask(&MdsRequest::Salvage(Box::new(SalvageRequest::Replace(salvaged))))?;
+    link.ask(ask::ReplaceChunk { salvaged })?;
     Ok(Some(losses))
 }
 

@@ -7,10 +7,9 @@ use super::{Error, Result};
 use admin::mds_link::MdsLink;
 use shards::{BLOCK_BYTES, Buf};
 use std::time::{Duration, Instant};
+use wire::ask;
 use wire::data::block_crcs;
-use wire::mds_api::{
-    ChunkMap, MdsReply, MdsRequest, PosixChange, PosixRequest, ReleasedLease, ReplicaPolicy,
-};
+use wire::mds_api::{ChunkMap, ReleasedLease, ReplicaPolicy};
 use wire::{ClientId, DataMeta, FileId, Frame, Head, Kind, LeaseId, ROOT, Status, flags};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,19 +28,13 @@ impl Session {
             None => {
                 let host = shards::host::host_name();
                 let nonce = u64::from_le_bytes(shards::host::random_bytes());
-                match link.ask(&MdsRequest::OpenSession { host, mount_point: "salvage".into(), nonce })? {
-                    MdsReply::Session { client, .. } => client,
-                    _ => return Err(admin::Error::UnexpectedReply.into()),
-                }
+                link.ask(ask::OpenSession { host, mount_point: "salvage".into(), nonce })?.client
             }
         };
-        let change = PosixChange::CreateUnnamed { parent: ROOT, mode: 0o600, uid: 0, gid: 0 };
         // After a failure the session may have ended, and the next copy gets another.
-        let MdsReply::Created { attr, lease: Some(lease), .. } =
-            link.ask(&MdsRequest::Posix(Box::new(PosixRequest { client, change })))?
-        else {
-            return Err(admin::Error::UnexpectedReply.into());
-        };
+        let ask::Created { attr, lease, .. } =
+            link.ask(ask::CreateUnnamed { client, parent: ROOT, mode: 0o600, uid: 0, gid: 0 })?;
+        let lease = lease.ok_or(admin::Error::IncompleteReply { what: "a lease" })?;
         self.0 = Some(client);
         Ok(Copy {
             client,
@@ -57,7 +50,7 @@ impl Session {
     /// Otherwise it ends after `mds.lease.timeout`.
     pub fn close(self, link: &mut MdsLink) {
         if let Some(client) = self.0 {
-            drop(link.ask(&MdsRequest::CloseSession { client }));
+            drop(link.ask(ask::CloseSession { client }));
         }
     }
 }
@@ -86,7 +79,7 @@ impl Copy {
     pub fn write(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Result {
         if self.heard_at.elapsed() >= KEEP_ALIVE_EVERY {
             let Copy { client, file, lease, .. } = *self;
-            link.ask(&MdsRequest::Extend { client, file, lease, size_bytes: 0, mtime_ns: 0 })?;
+            link.ask(ask::Extend { client, file, lease, size_bytes: 0, mtime_ns: 0 })?;
             self.heard_at = Instant::now();
         }
         let has_data: Vec<bool> = data.chunks(BLOCK_BYTES).map(|block| !shards::is_zero(block)).collect();
@@ -104,11 +97,10 @@ impl Copy {
         Ok(())
     }
 
-    fn first_map(link: &mut MdsLink, request: MdsRequest) -> Result<ChunkMap> {
-        match link.ask(&request)? {
-            MdsReply::Maps { mut chunks } if chunks.len() == 1 => Ok(chunks.remove(0)),
-            _ => Err(admin::Error::UnexpectedReply.into()),
-        }
+    fn only_map(chunks: Vec<ChunkMap>) -> Result<ChunkMap> {
+        let [map] =
+            chunks.try_into().map_err(|_| admin::Error::IncompleteReply { what: "the chunk's map" })?;
+        Ok(map)
     }
 
     /// One server is enough: the others may be the ones that are lost, and the data is to be read before new ones come.
@@ -119,9 +111,9 @@ impl Copy {
             ("tier", tier.to_string()),
             ("failure-domain", domain.to_string()),
         ] {
-            link.ask(&MdsRequest::SetPolicy { file, name: name.into(), value, recursive: false })?;
+            link.ask(ask::SetPolicy { file, name: name.into(), value, recursive: false })?;
         }
-        Copy::first_map(link, MdsRequest::Allocate { client, file, lease, first: 0, count: 1 })
+        Copy::only_map(link.ask(ask::Allocate { client, file, lease, first: 0, count: 1 })?)
     }
 
     fn write_run(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Result {
@@ -156,7 +148,7 @@ impl Copy {
                 return Err(Error::WriteTimedOut { cs: primary.cs, source: why });
             }
             std::thread::sleep(RETRY_AFTER);
-            map = Copy::first_map(link, MdsRequest::Refresh { chunk, epoch, unreachable: Vec::new() })?;
+            map = Copy::only_map(link.ask(ask::Refresh { chunk, epoch, unreachable: Vec::new() })?)?;
         }
         self.map = Some(map);
         Ok(())
@@ -165,6 +157,6 @@ impl Copy {
     /// Deletes the file, and its chunk unless that has replaced another. The end of the session does so too.
     pub fn discard(self, link: &mut MdsLink) {
         let leases = vec![ReleasedLease::unchanged(self.file, self.lease)];
-        drop(link.ask(&MdsRequest::Release { client: self.client, leases }));
+        drop(link.ask(ask::ReleaseLeases { client: self.client, leases }));
     }
 }

@@ -1,12 +1,13 @@
 //! What a `set-attr` would lose, as questions for a terminal.
 
 use super::super::properties;
+use crate::Outcome;
 use crate::mds_link::MdsLink;
-use crate::{Outcome, unexpected_answer};
 use wire::FileId;
+use wire::ask;
 use wire::attribute::{Attribute, Policy};
 use wire::coding::Encoding;
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::mds_api::{FileAttr, FileKind};
 use wire::property::{ENCODING, Property};
 use wire::schedule::{self, SNAPSHOT_SCHEDULE};
 
@@ -65,8 +66,8 @@ impl Assigned<'_> {
         let mut directories = vec![(top, path.trim_end_matches('/').to_string())];
         let mut examined = 0;
         while let Some((directory, path)) = directories.pop() {
-            let request = MdsRequest::ReadDir { directory, after: String::new(), limit: MAX_EXAMINED as u32 };
-            let MdsReply::Entries { entries, more } = link.ask(&request)? else { return unexpected_answer() };
+            let request = ask::ReadDir { directory, after: String::new(), limit: MAX_EXAMINED as u32 };
+            let (entries, more) = link.ask(request)?;
             examined += entries.len();
             if more || examined > MAX_EXAMINED {
                 return Ok(Some("if any of its many files has more".into()));

@@ -15,9 +15,10 @@ use shards::text::{hex, unhex};
 use std::time::{Duration, Instant};
 use transfer::site::{Site, about, plain_path};
 use transfer::stream::Identity;
+use wire::FileId;
+use wire::ask;
 use wire::mds_api::{FileKind, SnapshotInfo};
 use wire::property::{self, BACKUP_MAX_AGE, LAST_BACKUP};
-use wire::{Feature, FileId};
 
 #[derive(Args)]
 pub struct Arguments {
@@ -100,11 +101,10 @@ fn back_up(context: &Context, site: &Site, key: &Outcome<Key>, arguments: &Argum
     }
     // First, so that backups that always fail are noticed too.
     if let Some(seconds) = arguments.max_age_s {
-        site.level().require(Feature::BackupAges)?;
         set_property(site, top.file, BACKUP_MAX_AGE, (seconds > 0).then_some(seconds)).map_err(at)?;
     }
     let mut earlier = site.snapshots(top.file).map_err(at)?;
-    let properties = health::properties(site, top.file).map_err(at)?;
+    let properties = site.ask(ask::GetProperties { file: top.file }).map_err(at)?;
     let has_backups =
         earlier.iter().any(is_of_a_backup) || properties.iter().any(|one| one.name == LAST_BACKUP);
     let repository = open(context, arguments, key.as_ref()?, has_backups)?;
@@ -140,7 +140,7 @@ fn back_up(context: &Context, site: &Site, key: &Outcome<Key>, arguments: &Argum
     catalog.push(summary.clone());
     let faults = health::faults(&repository, &catalog, &inventory, &site.name, &path);
     health::record(site, top.file, faults).map_err(at)?;
-    if site.level().has(Feature::BackupAges) && summary.left_out.is_empty() {
+    if summary.left_out.is_empty() {
         set_property(site, top.file, LAST_BACKUP, Some(snapshot.created_ms / 1000)).map_err(at)?;
     }
     drop(base_held);

@@ -3,19 +3,13 @@
 use crate::{Context, Outcome};
 use backup::{Catalog, Inventory, Manifest, Repository};
 use std::time::Duration;
-use transfer::site::{Site, about, if_found, unexpected};
-use wire::mds_api::{MdsReply, MdsRequest, SnapshotInfo};
-use wire::property::{BACKUP_FAULTS, BackupFaults, LAST_BACKUP, Property, PropertyRequest};
-use wire::{Feature, FileId, Status};
+use transfer::site::{Site, about, if_found};
+use wire::ask;
+use wire::mds_api::SnapshotInfo;
+use wire::property::{BACKUP_FAULTS, BackupFaults, LAST_BACKUP};
+use wire::{FileId, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-
-pub fn properties(site: &Site, file: FileId) -> client::Result<Vec<Property>> {
-    match site.cluster.mds(MdsRequest::Properties(Box::new(PropertyRequest::Get { file })))? {
-        MdsReply::Properties(all) => Ok(all),
-        other => unexpected(other),
-    }
-}
 
 pub fn set_property(
     site: &Site,
@@ -24,23 +18,19 @@ pub fn set_property(
     value: Option<impl ToString>,
 ) -> client::Result<()> {
     let value = value.map(|value| value.to_string());
-    let set = PropertyRequest::Set { file, name: name.into(), value, recursive: false };
-    match site.cluster.mds(MdsRequest::Properties(Box::new(set))) {
+    match site.ask(ask::SetProperty { file, name: name.into(), value, recursive: false }) {
         // A tenant's own backup does not count for the administrator's.
         Err(error)
             if [LAST_BACKUP, BACKUP_FAULTS].contains(&name) && error.status() == Some(Status::Denied) =>
         {
             Ok(())
         }
-        set => set.map(drop),
+        set => set,
     }
 }
 
 /// A tree that is back in its place has a backup, so the next one must not take a missing repository for a new one.
 pub fn note_restored(site: &Site, manifest: &Manifest) -> client::Result<()> {
-    if !site.level().has(Feature::BackupAges) {
-        return Ok(());
-    }
     set_property(site, site.resolve(&manifest.path)?.file, LAST_BACKUP, Some(manifest.created_ms / 1000))
 }
 
@@ -56,7 +46,8 @@ pub fn warn_of_vanished(
     repository: &Repository,
     catalog: &Catalog,
 ) -> client::Result<bool> {
-    let last = properties(site, file)?.into_iter().find(|property| property.name == LAST_BACKUP);
+    let last =
+        site.ask(ask::GetProperties { file })?.into_iter().find(|property| property.name == LAST_BACKUP);
     let last_s = last.and_then(|property| property.value.parse().ok());
     let snapshots = site.snapshots(file)?;
     let prefix = snapshot_prefix(repository);
@@ -93,10 +84,8 @@ pub fn faults(
 
 /// What is recorded about the path's other repositories stays.
 pub fn record(site: &Site, file: FileId, faults: BackupFaults) -> client::Result<()> {
-    if !site.level().has(Feature::BackupFaults) {
-        return Ok(());
-    }
-    let old = properties(site, file)?.into_iter().find(|property| property.name == BACKUP_FAULTS);
+    let old =
+        site.ask(ask::GetProperties { file })?.into_iter().find(|property| property.name == BACKUP_FAULTS);
     let old = old.and_then(|property| BackupFaults::parse_list(&property.value)).unwrap_or_default();
     let mut all = old.clone();
     all.retain(|other| other.repository != faults.repository);

@@ -1,6 +1,6 @@
 //! Restores into a cluster. The tree grows in a staging directory that outlasts an interruption, and gets its path at the end.
 
-use super::health::{properties, set_property};
+use super::health::set_property;
 use crate::Outcome;
 use crate::commands::host_paths::TO_FILE;
 use crate::operations::split;
@@ -16,10 +16,11 @@ use transfer::site::{Site, about, if_found};
 use transfer::staging::{Staging, TREE};
 use transfer::stream::{self, Attributes, Record};
 use transfer::tree::join;
+use wire::ask;
 use wire::encryption::KEY_XATTR;
-use wire::mds_api::{MarkRequest, MdsRequest, Special};
+use wire::mds_api::Special;
 use wire::property;
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 fn open_staging<'a>(site: &'a Site, parent: FileId, target: &str) -> client::Result<Staging<'a>> {
     let name = staging_name(target.as_bytes());
@@ -78,7 +79,7 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
         if let Some(key) = key_there.filter(|_| is_directory) {
             site.set_xattr(top, KEY_XATTR.into(), key.encode()).map_err(at)?;
         }
-        for entry in losses.keys().filter(|_| site.level().has(Feature::BackupFaults)) {
+        for entry in losses.keys() {
             let file = site.walk(top, &manifest.entries[*entry].path).map_err(at)?;
             mark(site, file).map_err(at)?;
         }
@@ -96,7 +97,7 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
 
 /// Keeps a file that has lost data from replacing a good copy in a mirror or a backup. Only an administrator may do that.
 fn mark(site: &Site, file: FileId) -> client::Result<()> {
-    match site.cluster.mds(MdsRequest::Marks(Box::new(MarkRequest::SetSalvaged { file }))) {
+    match site.ask(ask::SetSalvaged { file }) {
         Err(error) if error.status() != Some(Status::Denied) => Err(error),
         _ => Ok(()),
     }
@@ -126,9 +127,8 @@ impl Target for Tree<'_> {
 
     fn find(&self, entry: &Entry) -> backup::Result<Option<Found>> {
         let Staging { site, directory, .. } = *self.staging;
-        let attr = site
-            .walk(directory, &join(TREE, &entry.path))
-            .and_then(|file| site.attr(MdsRequest::GetAttr { file }));
+        let attr =
+            site.walk(directory, &join(TREE, &entry.path)).and_then(|file| site.ask(ask::GetAttr { file }));
         let attr = if_found(attr).map_err(|error| self.failed(error))?;
         Ok(attr.map(|attr| Found { size: attr.size_bytes, mtime_ns: attr.mtime_ns }))
     }
@@ -191,7 +191,10 @@ fn node_of(entry: &Entry) -> stream::Node {
 
 /// This cluster may have too few servers for a setting, or not allow it to this node. The data is there all the same.
 fn apply_settings(site: &Site, manifest: &Manifest, top: &str, with_placement: bool) {
-    let there = site.resolve(top).and_then(|attr| properties(site, attr.file)).unwrap_or_default();
+    let there = site
+        .resolve(top)
+        .and_then(|attr| site.ask(ask::GetProperties { file: attr.file }))
+        .unwrap_or_default();
     // What the new place hands down goes before what the old one did.
     let is_wanted = |(name, _): &&(String, String)| {
         there.iter().all(|property| property.name != *name)

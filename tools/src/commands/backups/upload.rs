@@ -16,8 +16,9 @@ use transfer::site::{Site, about};
 use transfer::stream::{self, Record};
 use transfer::tree::{self, Tree, parent_of};
 use wire::FileId;
-use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest, ReplicaPolicy, SnapshotInfo, Special};
-use wire::property::{self, BACKUP_FAULTS, BACKUP_MAX_AGE, LAST_BACKUP, PropertyRequest};
+use wire::ask;
+use wire::mds_api::{FileKind, LeaseMode, ReplicaPolicy, SnapshotInfo, Special};
+use wire::property::{self, BACKUP_FAULTS, BACKUP_MAX_AGE, LAST_BACKUP};
 
 const READS_IN_FLIGHT: usize = 64;
 
@@ -133,8 +134,8 @@ pub fn upload(
         }
         manifest.entries.push(Entry { path: file.path.clone(), settings, ..entry });
     }
-    // Below the level that has holds, the chunks of a deleted snapshot would have read as holes.
-    site.attr(MdsRequest::GetAttr { file: snapshot.root })
+    // A hold ends with its connection, and the chunks of a deleted snapshot would have read as holes.
+    site.ask(ask::GetAttr { file: snapshot.root })
         .map_err(|_| format!("the snapshot '{}' was deleted", snapshot.name))?;
     // A salvage lets waiting reads go on with old data or zeros. The master refuses this question about a marked file.
     let read = new.entries().iter().filter(|file| matches!(made.get(&*file.path), Some(Ok(_))));
@@ -245,12 +246,10 @@ fn entry_of(entry: &tree::Entry) -> Entry {
 
 /// For each entry, the properties of its live file, and its placement where that is not its directory's.
 fn settings(site: &Site, tree: &Tree) -> client::Result<Vec<Vec<(String, String)>>> {
-    let ask =
-        |entry: &tree::Entry| MdsRequest::Properties(Box::new(PropertyRequest::Get { file: entry.origin }));
-    let replies = site.all(tree.entries().iter().map(ask))?;
-    let of_entry = |(entry, reply): (&tree::Entry, client::Result<MdsReply>)| {
+    let replies = site.all(tree.entries().iter().map(|entry| ask::GetProperties { file: entry.origin }))?;
+    let of_entry = |(entry, reply): (&tree::Entry, client::Result<Vec<property::Property>>)| {
         // The live file may have been removed since.
-        let all = if let Ok(MdsReply::Properties(all)) = reply { all } else { Vec::new() };
+        let all = reply.unwrap_or_default();
         let is_kept = |name: &str| {
             property::known(name).is_some() && ![LAST_BACKUP, BACKUP_MAX_AGE, BACKUP_FAULTS].contains(&name)
         };

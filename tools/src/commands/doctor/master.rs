@@ -24,7 +24,7 @@ pub fn look(context: &Context) -> Vec<Finding> {
             findings.extend(judge(&stat, &health, admin::checks::NoSpare::Warn));
             findings
                 .extend(super::smart::of_cluster(&stat, &admin::drives::ask(&mut link).unwrap_or_default()));
-            let encodings = admin::coding::encodings(&mut link, &stat).unwrap_or_default();
+            let encodings = link.ask(wire::ask::ListEncodings).unwrap_or_default();
             findings.extend(encodings.iter().filter_map(|in_use| {
                 let file = link.resolve(&in_use.path).map_or(wire::ROOT, |attr| attr.file);
                 let properties = admin::properties::of(&mut link, file).unwrap_or_default();

@@ -18,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use volumed::control::{self, Action, Attached};
 use volumed::store::{Endpoint, Options};
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::ask;
 
 const VOLUME: &str = "/demo-volume.raw";
 const VOLUME_BYTES: u64 = 1 << 30;
@@ -120,12 +120,10 @@ fn wait_for_close(c: &Cluster, path: &str) -> Outcome {
     let attr = link.resolve(path)?;
     let needed = attr.size_bytes.div_ceil(attr.chunk_bytes.into());
     for _ in 0..100 {
-        match link.ask(&MdsRequest::FileChunks { file: attr.file })? {
-            MdsReply::Chunks(chunks) if chunks.total > needed => {
-                std::thread::sleep(Duration::from_millis(20))
-            }
-            _ => break,
+        if link.ask(ask::FileChunks { file: attr.file })?.total <= needed {
+            break;
         }
+        std::thread::sleep(Duration::from_millis(20));
     }
     Ok(())
 }

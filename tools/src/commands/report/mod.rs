@@ -19,8 +19,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use redact::Redactor;
 use shards::text::Civil;
 use std::path::{Path, PathBuf};
+use wire::ask;
 use wire::identity::PROGRAM_VERSION;
-use wire::mds_api::{MdsReply, MdsRequest};
 
 type Step = (&'static str, fn(&mut Archive, &Context) -> Outcome);
 
@@ -110,9 +110,9 @@ fn cluster(archive: &mut Archive, context: &Context) -> Outcome {
         Ok(settings) => archive.json("cluster/config.json", &settings)?,
         Err(why) => archive.note("cluster/config.json", &why),
     }
-    match link.ask(&MdsRequest::ListNodes) {
-        Ok(MdsReply::Nodes { nodes }) => archive.json("cluster/nodes.json", &nodes)?,
-        other => archive.note("cluster/nodes.json", &format!("{other:?}")),
+    match link.ask(ask::ListNodes) {
+        Ok(nodes) => archive.json("cluster/nodes.json", &nodes)?,
+        Err(why) => archive.note("cluster/nodes.json", &why.to_string()),
     }
     Ok(())
 }

@@ -16,7 +16,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use system::wait_for;
 use wire::CsId;
-use wire::mds_api::{CsStatus, MdsRequest};
+use wire::ask;
+use wire::mds_api::CsStatus;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -123,7 +124,7 @@ pub fn start(setup: &Setup, dir: &Path, cs: Option<CsId>) -> Outcome {
 }
 
 fn is_active(setup: &Setup, cs: CsId) -> Outcome<bool> {
-    let stat = setup.context.link()?.stat(&MdsRequest::ClusterStat)?;
+    let stat = setup.context.link()?.ask(ask::GetClusterStat)?;
     Ok(stat.cs.iter().any(|info| info.cs == cs && info.status == CsStatus::Active))
 }
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use shards::text::at;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use wire::mds_api::MdsRequest;
+use wire::ask;
 use wire::rights::Rights;
 
 const TOKEN_LIFETIME_S: u64 = 24 * 3600;
@@ -60,8 +60,8 @@ pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
     }
     if let Some(password) = unset_password {
         setup.steps.run("set the password", || {
-            let request = MdsRequest::SetPassword(Box::new(auth::new_digest(&password)?));
-            Ok(setup.context.link()?.sealed().ask(&request)?)
+            let digest = Box::new(auth::new_digest(&password)?);
+            Ok(setup.context.link()?.sealed().ask(ask::SetPassword { digest })?)
         })?;
     }
     member::enable_backups(setup, true)?;
@@ -160,7 +160,7 @@ fn set_replicas(setup: &Setup, asked: Option<(u8, u8)>) -> Outcome {
     let (normal, minimum) = asked.unwrap_or(USUAL_REPLICAS);
     let what = |normal: u8, minimum: u8| format!("set replicas={normal}:{minimum}, on different hosts");
     let stat = setup.context.link().and_then(|link| {
-        Ok(if setup.steps.is_dry_run() { link.hasty() } else { link }.stat(&MdsRequest::ListServices)?)
+        Ok(if setup.steps.is_dry_run() { link.hasty() } else { link }.ask(ask::ListServices)?)
     });
     match stat {
         Ok(stat) if !stat.cs.is_empty() || stat.default_policy != mds::state::DEFAULT_POLICY.replicas() => {
@@ -178,8 +178,12 @@ fn set_replicas(setup: &Setup, asked: Option<(u8, u8)>) -> Outcome {
         Err(why) if !setup.steps.is_dry_run() => Err(why),
         _ => setup.steps.ensure(false, &what(normal, minimum), || {
             let (name, value) = ("replicas".into(), format!("{normal}:{minimum}"));
-            let request = MdsRequest::SetPolicy { file: wire::ROOT, name, value, recursive: true };
-            Ok(setup.context.link()?.ask(&request).map(drop)?)
+            Ok(setup.context.link()?.ask(ask::SetPolicy {
+                file: wire::ROOT,
+                name,
+                value,
+                recursive: true,
+            })?)
         }),
     }
 }

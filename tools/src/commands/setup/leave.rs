@@ -10,7 +10,7 @@ use serde_json::json;
 use shards::text::at;
 use std::path::Path;
 use wire::Status;
-use wire::mds_api::MdsRequest;
+use wire::ask;
 
 pub fn leave(setup: &Setup, host: &str) -> Outcome {
     let Setup { context, cluster, system, steps, .. } = setup;
@@ -52,7 +52,7 @@ pub fn leave(setup: &Setup, host: &str) -> Outcome {
 
 fn check_removed(setup: &Setup, host: &str) -> Outcome {
     let mut link = setup.context.link()?;
-    let is_member = match link.ask(&MdsRequest::GetConfig) {
+    let is_member = match link.ask(ask::GetConfig) {
         Err(admin::Error::NoMaster(search))
             if search.tried.iter().any(|(_, why)| why.status() == Some(Status::TakenOut)) =>
         {

@@ -5,7 +5,7 @@ use super::roster::Roster;
 use super::system::{daemon, mounted_at};
 use super::{Setup, idempotent};
 use crate::Outcome;
-use crate::commands::{auth, maintenance, make_mds, services};
+use crate::commands::{auth, make_mds, services};
 use mds::control::MdsControl;
 use shards::text::at;
 use std::net::SocketAddr;
@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use system::fstab::Entry;
 use system::programs::{own_program, run};
 use system::wait_for;
-use wire::mds_api::{MaintenanceRequest, MdsInfo, MdsRequest, NodeInfo};
+use wire::ask;
+use wire::mds_api::{MdsInfo, NodeInfo};
 
 /// They survive the loss of one. A fourth adds nothing to that.
 pub const USUAL_MDS_COUNT: usize = 3;
@@ -128,7 +129,7 @@ pub fn await_vote(setup: &Setup, dir: &Path) -> Outcome {
         // The inner result is final.
         let members = wait_for(VOTE_TIMEOUT, || -> Outcome<_> {
             let has_ended = || !setup.system.is_server_started("mds", dir) && services::pid_of(dir).is_none();
-            let members = match link.stat(&MdsRequest::ClusterStat) {
+            let members = match link.ask(ask::GetClusterStat) {
                 Err(why) if why.is_denied() || has_ended() => return Ok(Err(why.to_string())),
                 stat => stat?.mds,
             };
@@ -156,11 +157,8 @@ pub fn revoke(setup: &Setup, node: &NodeInfo) -> Outcome {
 
 pub fn end_maintenance(setup: &Setup, host: &str) -> Outcome {
     let link = &mut setup.context.link()?;
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
-    if link.cluster_info().level < MdsRequest::Maintenance(Box::new(MaintenanceRequest::List)).level() {
-        return Ok(());
-    }
-    for found in maintenance::ask(link, MaintenanceRequest::List)? {
+    let stat = link.ask(ask::GetClusterStat)?;
+    for found in link.ask(ask::ListMaintenance)? {
         // It may have been started for an address.
         let names = stat.cs.iter().filter(|info| found.cs.contains(&info.cs)).map(|info| &info.host);
         if names.chain([&found.host]).any(|name| name.eq_ignore_ascii_case(host)) {

@@ -9,8 +9,9 @@ use engine::ports::PORTS;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 use system::wait_for;
-use wire::mds_api::{HostRequest, MdsReply, MdsRequest};
-use wire::{Feature, Frame, Head, Kind};
+use wire::ask::{self, Request};
+use wire::mds_api::MdsReply;
+use wire::{Frame, Head, Kind};
 
 /// A lost SYN is sent again after 1 s and 3 s.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -58,14 +59,11 @@ impl NetworkCheck {
         listeners: [Option<TcpListener>; 2],
         ports: &str,
     ) -> Outcome {
-        if !roster.cluster_info.level.has(Feature::HostAddresses) {
-            return Ok(());
-        }
         let mut link = setup.context.link()?;
         for listener in listeners.into_iter().flatten() {
             let to = listener.set_nonblocking(true).and_then(|()| listener.local_addr());
             let to = to.map_err(|error| shards::text::cause(&error))?;
-            let request = MdsRequest::from(HostRequest::ConnectBack { to: Box::new(to) });
+            let request = ask::ConnectBack { to: Box::new(to) }.into_message();
             let frame =
                 Frame::new(Head::new(Kind::MdsRequest, 1), &wire::encode!(&request), shards::Buf::empty());
             let agrees = |witness: &SocketAddr| {

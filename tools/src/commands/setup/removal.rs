@@ -6,7 +6,8 @@ use super::{Setup, idempotent};
 use crate::commands::remove;
 use crate::{Context, Outcome};
 use shards::plural;
-use wire::mds_api::{CsInfo, CsStatus, MdsRequest};
+use wire::ask;
+use wire::mds_api::{CsInfo, CsStatus};
 
 #[derive(Default)]
 pub struct Removal {
@@ -109,7 +110,7 @@ impl Removal {
         for (nth, info) in new.iter().enumerate() {
             if let Err(why) = idempotent::remove_cs(&mut link, info.cs, false) {
                 for begun in &new[..nth] {
-                    let _ = link.ask(&MdsRequest::CancelRemoval { cs: begun.cs }); // Its drain may have ended.
+                    let _ = link.ask(ask::CancelRemoval { cs: begun.cs }); // Its drain may have ended.
                 }
                 return Err(why.to_string().trim_end_matches(". Nothing was changed").into());
             }

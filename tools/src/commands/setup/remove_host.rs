@@ -13,8 +13,9 @@ use crate::operations::volumes;
 use crate::{Context, Outcome, parse_id};
 use serde_json::json;
 use std::net::SocketAddr;
-use wire::mds_api::{CsInfo, CsStatus, FenceRequest, MaintenanceRequest, MdsInfo, MdsRequest, NodeInfo};
-use wire::{Feature, MdsId, Status};
+use wire::ask;
+use wire::mds_api::{CsInfo, CsStatus, MdsInfo, NodeInfo};
+use wire::{MdsId, Status};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -94,14 +95,11 @@ fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> 
     let host = &arguments.host;
     let link = &mut setup.context.link()?;
     let parts = find_parts(link, roster, arguments)?;
-    let check = MaintenanceRequest::Check { host: host.clone(), mds: Vec::new() };
-    if link
-        .ask(&MdsRequest::Maintenance(Box::new(check)))
-        .is_err_and(|why| why.status() == Some(Status::InvalidArgument))
-    {
+    let check = ask::CheckMaintenance { host: host.clone(), mds: Vec::new() };
+    if link.ask(check).is_err_and(|why| why.status() == Some(Status::InvalidArgument)) {
         return Err(Refusal::AmbiguousHost(host.clone()).into());
     }
-    let (_, services) = maintenance::ask_services(link, host, &[])?;
+    let services = link.ask(ask::HostServices { host: host.clone(), mds: Vec::new() })?.services;
     let is_up = parts.nodes.is_empty() || parts.nodes.iter().any(|node| node.connections > 0);
     let uses: Vec<String> = services
         .iter()
@@ -193,25 +191,21 @@ fn plan_successor(
 /// `health` would wait for the host's disk daemon for ever, and show its fence.
 fn forget_clients(setup: &Setup, host: &str, is_revoked: bool) -> Outcome {
     let link = &mut setup.context.link()?;
-    link.ask(&MdsRequest::GetConfig)?; // Any answer has the level.
     for recorded in volumes::records(link, wire::ROOT, host)? {
         let what = format!("detach {} from {host}", recorded.path);
         setup.steps.run(&what, || volume::forget_attachments(link, recorded.file, host))?;
     }
     // Without a key to revoke, only the fence keeps the host out.
-    if is_revoked
-        && link.cluster_info().level.has(Feature::HostFences)
-        && crate::commands::host::await_fence(link, host)?.fence.is_some()
-    {
-        let request = FenceRequest::Unfence { host: host.into(), by: shards::host::host_name() };
-        setup.steps.run(&format!("remove the fence of {host}"), || Ok(link.ask(&request.into())?))?;
+    if is_revoked && crate::commands::host::await_fence(link, host)?.fence.is_some() {
+        let request = ask::Unfence { host: host.into(), by: shards::host::host_name() };
+        setup.steps.run(&format!("remove the fence of {host}"), || Ok(link.ask(request)?))?;
     }
     Ok(())
 }
 
 fn advice(setup: &Setup, host: &str, parts: &Parts) -> Outcome<Vec<String>> {
     let mut link = setup.context.link()?;
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let stat = link.ask(ask::GetClusterStat)?;
     let mut lines = vec![format!(
         "{host} is removed. If its system stays in use, the same command there removes its units and mounts."
     )];

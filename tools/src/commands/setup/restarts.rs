@@ -6,7 +6,8 @@ use crate::Outcome;
 use crate::commands::may_stop::{self, Servers};
 use std::time::Duration;
 use system::wait_for;
-use wire::mds_api::{MdsRequest, STOP_GRANT_S};
+use wire::ask;
+use wire::mds_api::STOP_GRANT_S;
 
 /// The grant of another host, which has run the same command a moment ago, ends within this time.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(STOP_GRANT_S + 5);
@@ -39,7 +40,7 @@ impl Restarts {
             return Ok(());
         }
         let mut link = setup.context.link()?;
-        if link.stat(&MdsRequest::ClusterStat)?.clients.iter().all(|client| client.leases == 0) {
+        if link.ask(ask::GetClusterStat)?.clients.iter().all(|client| client.leases == 0) {
             return Ok(()); // Nobody would wait.
         }
         match &may_stop::risks(&mut link, &shards::host::host_name(), servers)?[..] {

@@ -2,18 +2,17 @@
 
 use super::Setup;
 use super::refusal::Refusal;
+use crate::Outcome;
 use crate::commands::roles;
 use crate::mds_link::MdsLink;
-use crate::{Outcome, unexpected_answer};
 use admin::drives::{self, Known};
 use std::path::PathBuf;
 use std::time::Duration;
 use system::wait_for;
-use wire::mds_api::{
-    ClusterStat, CsInfo, CsStatus, HostReply, HostRequest, MdsReply, MdsRequest, NodeInfo, RightsRequest,
-};
+use wire::ask;
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, NodeInfo};
 use wire::rights::Rights;
-use wire::{ClusterInfo, CsId, Feature, MdsId};
+use wire::{ClusterInfo, CsId, MdsId};
 
 const REGISTERED_WITHIN: Duration = Duration::from_secs(180);
 
@@ -34,7 +33,7 @@ impl Roster {
 
     pub fn through(link: &mut MdsLink) -> admin::Result<Roster> {
         // A new master shows running servers as down until they have registered, and those would be dropped undrained.
-        let stat = wait_for(REGISTERED_WITHIN, || match link.stat(&MdsRequest::ListServices) {
+        let stat = wait_for(REGISTERED_WITHIN, || match link.ask(ask::ListServices) {
             Ok(stat) if is_provisional(&stat) => Err(admin::Error::NewMaster),
             answer => Ok(answer),
         })??;
@@ -44,7 +43,8 @@ impl Roster {
         } else {
             stat.default_policy.into()
         };
-        Ok(Roster { stat, cluster_info: link.cluster_info(), drives: drives::ask(link)?, rights, policy })
+        let drives = drives::ask(link)?;
+        Ok(Roster { stat, cluster_info: link.cluster_info(), drives, rights, policy })
     }
 
     pub fn server(&self, cs: CsId) -> Result<&CsInfo, Refusal> {
@@ -87,25 +87,21 @@ pub fn is_this_host(name: &str) -> bool {
 }
 
 pub fn own_rights(link: &mut MdsLink) -> admin::Result<Rights> {
-    let list = roles::ask_list(link, RightsRequest::Own)?;
-    Ok(roles::of_node(list.as_deref(), link.node().unwrap_or_default()).rights)
+    let list = link.ask(ask::OwnRights)?;
+    Ok(roles::of_node(&list, link.node().unwrap_or_default()).rights)
 }
 
 /// The nodes with the name of this host, also revoked ones.
 pub fn nodes_of(link: &mut MdsLink, host: &str) -> Outcome<Vec<NodeInfo>> {
-    let mut nodes = crate::commands::auth::nodes(link)?;
+    let mut nodes = link.ask(ask::ListNodes)?;
     nodes.retain(|node| node.name.eq_ignore_ascii_case(host));
     Ok(nodes)
 }
 
 /// The metadata servers that have last run on these nodes, as far as the cluster knows.
 pub fn mds_on(link: &mut MdsLink, nodes: &[NodeInfo]) -> Outcome<Vec<MdsId>> {
-    if !link.cluster_info().level.has(Feature::HostAddresses) {
-        return Ok(Vec::new());
-    }
-    let MdsReply::Hosts(reply) = link.ask(&HostRequest::MdsNodes.into())? else { return unexpected_answer() };
-    let HostReply::MdsNodes(all) = *reply else { return unexpected_answer() };
-    Ok(all
+    Ok(link
+        .ask(ask::MdsNodes)?
         .into_iter()
         .filter(|(_, at)| nodes.iter().any(|node| node.node == *at))
         .map(|(mds, _)| mds)

@@ -17,9 +17,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use system::wait_for;
-use wire::Feature;
+use wire::ask;
 use wire::auth::Credentials;
-use wire::mds_api::HostRequest;
 
 /// The restarted server reads its log, and there may be an election.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -150,7 +149,6 @@ pub(super) fn check_mds(setup: &Setup, mds: &LocalMds, ip: IpAddr, roster: Optio
     if others.is_empty() {
         return Ok(()); // A master records its own address.
     }
-    mds.control.cluster_info().level.require(Feature::HostAddresses)?;
     let key = Credentials::load(&setup.context.etc, &setup.cluster)?;
     let rights =
         roster.map(|roster| roster.rights).or(key.certificate().map(|certificate| certificate.rights()));
@@ -190,7 +188,7 @@ pub(super) fn move_mds(setup: &Setup, LocalMds { dir, control }: &LocalMds, ip: 
         if link.members()?.iter().any(|member| member.id == id && member.addr == addr) {
             return Ok(());
         }
-        Ok(link.ask(&HostRequest::SetMdsAddress { mds: id, addr: Box::new(addr) }.into()).map(drop)?)
+        Ok(link.ask(ask::SetMdsAddress { mds: id, addr: Box::new(addr) })?)
     };
     steps
         .run("wait until the cluster has recorded that address", || wait_for(MASTER_TIMEOUT, record))

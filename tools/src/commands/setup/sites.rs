@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use system::wait_for;
+use wire::ROOT;
+use wire::ask;
 use wire::attribute::{PER_DOMAIN, Policy};
-use wire::mds_api::{FailureDomain, MdsRequest, MdsSite, PREFERRED_SITE, SitesStat};
-use wire::{Feature, ROOT};
+use wire::mds_api::{FailureDomain, MdsSite, PREFERRED_SITE, SitesStat};
 
 /// A metadata server tells where it runs soon after its start.
 const PLACED_WITHIN: Duration = Duration::from_secs(30);
@@ -90,7 +91,7 @@ pub fn set_policy(setup: &Setup, room: &Room, wanted: Policy, is_asked: bool) ->
     let look = || -> Outcome<_> {
         let link = setup.context.link()?;
         let mut link = if setup.steps.is_dry_run() { link.hasty() } else { link };
-        let stat = link.stat(&MdsRequest::ListServices)?;
+        let stat = link.ask(ask::ListServices)?;
         Ok((admin::properties::root_policy(&mut link, &stat), !stat.cs.is_empty()))
     };
     match look() {
@@ -119,9 +120,9 @@ pub fn set_policy(setup: &Setup, room: &Room, wanted: Policy, is_asked: bool) ->
         Err(why) if !setup.steps.is_dry_run() => Err(why),
         _ => setup.steps.ensure(false, &format!("set {words}, and prefer {site}"), || {
             let mut link = setup.context.link()?;
-            link.ask(&MdsRequest::SetConfig { key: PREFERRED_SITE.into(), value: site.clone() })?;
+            link.ask(ask::SetConfig { key: PREFERRED_SITE.into(), value: site.clone() })?;
             for (name, value) in attributes {
-                link.ask(&MdsRequest::SetPolicy { file: ROOT, name: name.into(), value, recursive: true })?;
+                link.ask(ask::SetPolicy { file: ROOT, name: name.into(), value, recursive: true })?;
             }
             Ok(())
         }),
@@ -137,9 +138,6 @@ pub struct Layout {
 impl Layout {
     /// `None` for any other cluster.
     pub fn ask(link: &mut MdsLink, roster: &Roster) -> Outcome<Option<Layout>> {
-        if !roster.cluster_info.level.has(Feature::Sites) {
-            return Ok(None);
-        }
         let stat = admin::sites::ask(link, false)?;
         let has_rooms = roster.policy.domain == FailureDomain::Room;
         Ok(stat.preferred.is_some().then_some(Layout { stat, has_rooms }))
@@ -237,11 +235,7 @@ impl Layout {
     /// Waits until the server of this host has told where it runs, so that the advice counts it.
     pub fn with_this_host(link: &mut MdsLink, has_mds: bool) -> Option<Layout> {
         // A roster waits for the chunk servers of a new master, which no other cluster should do here.
-        link.cluster_info()
-            .level
-            .has(Feature::Sites)
-            .then(|| admin::sites::ask(link, false).ok()?.preferred)
-            .flatten()?;
+        admin::sites::ask(link, false).ok()?.preferred?;
         let roster = Roster::through(link).ok()?;
         let has_own = |layout: &Layout| !has_mds || layout.stat.mds.iter().any(|mds| mds.host == host_name());
         let ask = || -> Outcome<Option<Layout>> {

@@ -15,7 +15,8 @@ use transfer::send::{Unreadable, send as send_step};
 use transfer::site::{Hold, Site, about, identity, if_found, plain_path};
 use transfer::stream::{Header, Identity, Keys, Node, Record, Writer};
 use transfer::tree::Tree;
-use wire::mds_api::{FileKind, MdsRequest};
+use wire::ask;
+use wire::mds_api::FileKind;
 
 /// How long requests wait during an outage.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,7 +88,7 @@ fn find<'a>(site: &'a Site, path: &str, name: &str, purpose: Purpose) -> Outcome
         let Some(snapshot) = all.into_iter().find(|snapshot| snapshot.name == name) else { continue };
         let hold =
             (purpose == Purpose::Stream).then(|| site.hold(&snapshot)).transpose().map_err(about(path))?;
-        let attr = site.walk(snapshot.root, below).and_then(|file| site.attr(MdsRequest::GetAttr { file }));
+        let attr = site.walk(snapshot.root, below).and_then(|file| site.ask(ask::GetAttr { file }));
         let attr = attr.map_err(|error| format!("{path} in snapshot '{name}': {error}"))?;
         if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
             return Err(format!("{path} is neither a regular file nor a directory in snapshot '{name}'"));

@@ -58,7 +58,7 @@ pub fn list(context: &Context, List { path, mut selection, no_space, .. }: List)
         removed_bytes: listed.removed_bytes,
     };
     let rows: Vec<Row> = found.into_iter().zip(exclusive).map(row).collect();
-    let kept = if no_space { None } else { listing::snapshots_bytes(&mut link, &path)? };
+    let kept = if no_space { None } else { Some(listing::snapshots_bytes(&mut link, &path)?) };
     if context.json {
         return crate::print_json(&Listing { path: &path, snapshots: &rows, snapshots_bytes: kept });
     }

@@ -185,9 +185,7 @@ pub(crate) fn with_cluster<T>(
     path: &str,
     work: impl FnOnce(&Cluster) -> client::Result<T>,
 ) -> Outcome<T> {
-    let mut link = context.link()?;
-    link.resolve(path)?;
-    link.cluster_info().level.require(wire::Feature::Snapshots)?;
+    context.link()?.resolve(path)?;
     let mut config = client::setup::load(&context.etc, context.cluster()?)?;
     config.mount_point = "snapshot".into();
     let cluster =

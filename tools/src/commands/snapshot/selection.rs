@@ -5,7 +5,6 @@ use crate::mds_link::MdsLink;
 use crate::operations::listing::join;
 use crate::operations::snapshots;
 use regex::Regex;
-use wire::Feature;
 use wire::mds_api::{ListedSnapshot, SnapshotInfo, check_snapshot_name};
 
 #[derive(clap::Args)]
@@ -29,11 +28,6 @@ impl Selection {
     /// Their paths are whole ones. Without `recursive` their removed files are not looked for.
     pub fn find(&self, link: &mut MdsLink, path: &str, name: Option<&str>) -> Outcome<Vec<ListedSnapshot>> {
         let top = link.resolve(path)?.file;
-        link.cluster_info().level.require(if self.recursive {
-            Feature::SnapshotTrees
-        } else {
-            Feature::Snapshots
-        })?;
         let is_wanted = |info: &SnapshotInfo| {
             name.is_none_or(|name| name == info.name)
                 && self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&info.name))

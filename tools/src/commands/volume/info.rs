@@ -72,12 +72,10 @@ fn sections(details: &Details) -> Vec<(&'static str, Vec<String>)> {
 }
 
 fn space(volume: &Volume) -> String {
-    let mut text = format!("{} used", human(volume.used_bytes));
-    if let Some((own, shared)) = volume.own_bytes.zip(volume.shared_bytes) {
-        text += &format!(" ({} own, {} shared)", human(own), human(shared));
-    }
-    if let Some(bytes) = volume.snapshots_bytes.filter(|bytes| *bytes > 0) {
-        text += &format!(", {} in snapshots", human(bytes));
+    let [used, own, shared] = [volume.used_bytes, volume.own_bytes, volume.shared_bytes].map(human);
+    let mut text = format!("{used} used ({own} own, {shared} shared)");
+    if volume.snapshots_bytes > 0 {
+        text += &format!(", {} in snapshots", human(volume.snapshots_bytes));
     }
     text
 }

@@ -4,7 +4,7 @@ use super::attach::Daemon;
 use crate::commands::host::check_known;
 use crate::commands::vhost::user_id;
 use crate::mds_link::MdsLink;
-use crate::operations::{self, Metadata, listing, volumes};
+use crate::operations::{self, listing, volumes};
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use serde_json::json;
@@ -12,10 +12,11 @@ use shards::plural;
 use volumed::PROGRAM;
 use volumed::control::{Action, Attached};
 use volumed::store::{Endpoint, Options};
+use wire::FileId;
+use wire::ask;
 use wire::mds_api::{
-    AttachedVolume, AttachmentChange, AttachmentRecord, AttachmentState, Export, HostRequest, VolumeFrontend,
+    AttachedVolume, AttachmentChange, AttachmentRecord, AttachmentState, Export, VolumeFrontend,
 };
-use wire::{Feature, FileId};
 
 #[derive(Args)]
 pub struct Announce {
@@ -36,11 +37,7 @@ pub fn announce(context: &Context, Announce { path, host, cancel, .. }: &Announc
     let host = host.clone().unwrap_or_else(shards::host::host_name);
     let mut link = context.link()?;
     let file = operations::resolve_file(&mut link, path)?.file;
-    let is_recorded = link.cluster_info().level.has(Feature::RecordedOwners);
-    let facts = json!({ "path": path, "host": host, "announced": is_recorded && !cancel });
-    if !is_recorded {
-        return context.tell(facts, "Until 'pstorage upgrade --finalize', mounts need no announcement.");
-    }
+    let facts = json!({ "path": path, "host": host, "announced": !cancel });
     if is_named && !cancel {
         check_known(&mut link, &host)?;
     }
@@ -54,7 +51,7 @@ pub fn announce(context: &Context, Announce { path, host, cancel, .. }: &Announc
             AttachmentChange::Announce { host },
         ),
     };
-    link.request(change.request(file))?;
+    volumes::change_attachment(&mut link, file, change)?;
     context.tell(facts, &text)
 }
 
@@ -129,10 +126,10 @@ impl Takeover<'_> {
             let export =
                 Export { host: record.host.clone(), program: record.daemon.clone(), has_failover: false };
             if !record.is_read_only {
-                self.link.request(HostRequest::SetExport { file, export, is_started: false }.into())?;
+                self.link.ask(ask::SetExport { file, export, is_started: false })?;
             }
             let record = AttachmentRecord { state: AttachmentState::TakenOver, ..record };
-            self.link.request(AttachmentChange::Put(record).request(file))?;
+            volumes::change_attachment(&mut self.link, file, AttachmentChange::Put(record))?;
         }
         Ok(attached)
     }
@@ -142,7 +139,6 @@ impl Takeover<'_> {
 pub fn take_over(context: &Context, daemon: &Daemon, top: &str, host: &str) -> Outcome {
     let mut link = context.link()?;
     let file = link.resolve(top)?.file;
-    link.cluster_info().level.require(Feature::RecordedOwners).map_err(|why| why.to_string())?;
     check_known(&mut link, host)?;
     let recorded = volumes::records(&mut link, file, host)?;
     let served = crate::attached::list(&mut link, file)?;
@@ -184,7 +180,7 @@ fn end_exports(link: &mut MdsLink, file: FileId, host: &str) -> admin::Result<us
     let mut lost = volumes::unserved(link, file)?;
     lost.retain(|export| export.host.eq_ignore_ascii_case(host) && export.program.starts_with(PROGRAM));
     for export in lost.iter().cloned() {
-        link.request(HostRequest::SetExport { file, export, is_started: false }.into())?;
+        link.ask(ask::SetExport { file, export, is_started: false })?;
     }
     Ok(lost.len())
 }
@@ -210,7 +206,7 @@ pub fn forget_attachments(link: &mut MdsLink, file: FileId, host: &str) -> Outco
     });
     let count = lost.len().max(end_exports(link, file, host)?);
     for record in lost {
-        link.request(AttachmentChange::Remove(record).request(file))?;
+        volumes::change_attachment(link, file, AttachmentChange::Remove(record))?;
     }
     Ok(count)
 }

@@ -5,7 +5,7 @@ mod targets;
 mod time;
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use mds::copy_time::RateOrigin;
 use serde_json::json;
 use shards::output::one_line;
@@ -13,12 +13,10 @@ use shards::{input, plural};
 use std::collections::BTreeMap;
 use targets::Loss;
 use time::Estimate;
+use wire::ask;
 use wire::license::size_text;
-use wire::mds_api::{
-    ClusterStat, Fate, MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, WhatIfPage, WhatIfPlan, WhatIfReply,
-    WhatIfRequest,
-};
-use wire::{CsId, Feature, FileId};
+use wire::mds_api::{ClusterStat, Fate, MAX_WHAT_IF_PATHS, WhatIfPage, WhatIfPlan};
+use wire::{CsId, FileId};
 
 #[derive(clap::Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
@@ -98,20 +96,10 @@ fn words(fate: Fate) -> (&'static str, &'static str) {
     }
 }
 
-fn ask(link: &mut MdsLink, request: WhatIfRequest) -> Outcome<WhatIfReply> {
-    match link.ask(&MdsRequest::WhatIf(Box::new(request)))? {
-        MdsReply::WhatIf(reply) => Ok(*reply),
-        _ => unexpected_answer(),
-    }
-}
-
 fn forecast(link: &mut MdsLink, mut plan: WhatIfPlan) -> Outcome<Forecast> {
     let mut forecast = Forecast::default();
     loop {
-        let WhatIfReply::Page(page) = ask(link, WhatIfRequest::Plan(plan.clone()))? else {
-            return unexpected_answer();
-        };
-        forecast.add(page);
+        forecast.add(link.ask(ask::PlanWhatIf { plan: plan.clone() })?);
         let Some(last) = forecast.sums.next else { return Ok(forecast) };
         (plan.after, plan.received) =
             (last, forecast.received.iter().map(|(cs, bytes)| (*cs, *bytes)).collect());
@@ -124,8 +112,7 @@ fn worst_files(link: &mut MdsLink, forecast: &Forecast, count: usize) -> Outcome
     files.truncate(count);
     let mut named = Vec::new();
     for some in files.chunks(MAX_WHAT_IF_PATHS) {
-        let request = WhatIfRequest::Paths(some.iter().map(|(file, _)| *file).collect());
-        let WhatIfReply::Paths(paths) = ask(link, request)? else { return unexpected_answer() };
+        let paths = link.ask(ask::FilePaths { files: some.iter().map(|(file, _)| *file).collect() })?;
         named.extend(paths.into_iter().zip(some.iter().map(|(_, fate)| *fate)));
     }
     named.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
@@ -154,9 +141,8 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     let added = targets::added(&arguments.add)?;
     let mut link = context.link()?;
     let (stat, health) = super::health::ask_with_stat(&mut link)?;
-    link.cluster_info().level.require(Feature::WhatIf)?;
     let loss = targets::lost(&arguments.lose, &stat)?;
-    let MdsReply::Config { settings } = link.ask(&MdsRequest::GetConfig)? else { return unexpected_answer() };
+    let settings = link.ask(ask::GetConfig)?;
     let setting = |key: &str| settings.iter().find(|s| s.key == key).map(|s| s.value);
     let send_limit =
         setting(mds::state::config::COPY_RATE_MB).filter(|rate| *rate > 0).map(|rate| rate << 20);

@@ -1,19 +1,19 @@
 //! `what-if --encoding`: the master sums what the chunks would take, and a sample of their data tells how it compresses.
 
-use super::ask;
 use crate::commands::{encodings, properties};
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use serde_json::json;
 use shards::output::one_line;
 use shards::{input, plural};
+use wire::ChunkId;
+use wire::ask;
 use wire::attribute::{PER_DOMAIN, Policy};
 use wire::coding::{Compression, Encoding};
 use wire::extents::EXTENT_BYTES;
 use wire::license::size_text;
-use wire::mds_api::{MdsRequest, SavingPage, SavingPlan, WhatIfReply, WhatIfRequest, even_sample};
+use wire::mds_api::{SavingPage, SavingPlan, even_sample};
 use wire::property::AUTO;
-use wire::{ChunkId, Feature};
 
 /// Extents that are read: 16 MiB, which gives the mean to about two points.
 const SAMPLES: usize = 256;
@@ -39,9 +39,7 @@ fn sum(link: &mut MdsLink, mut plan: SavingPlan) -> Outcome<SavingPage> {
     let mut sum = SavingPage::default();
     let mut weighted = Vec::new();
     loop {
-        let WhatIfReply::Saving(page) = ask(link, WhatIfRequest::Saving(Box::new(plan.clone())))? else {
-            return unexpected_answer();
-        };
+        let page = link.ask(ask::PlanSaving { plan: Box::new(plan.clone()) })?;
         sum.chunks += page.chunks;
         sum.coded_chunks += page.coded_chunks;
         sum.uncounted_chunks += page.uncounted_chunks;
@@ -103,8 +101,7 @@ fn comparison(sum: &SavingPage, bytes: u64) -> String {
 
 pub(super) fn what_if(context: &Context, choice: Choice, path: &str) -> Outcome {
     let mut link = context.link()?;
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
-    link.cluster_info().level.require(Feature::SpaceCosts)?;
+    let stat = link.ask(ask::GetClusterStat)?;
     let attr = link.resolve(path)?;
     let present = Policy::of(attr.replicas, &properties::of(&mut link, attr.file)?);
     let (encoding, per_domain) = match choice {

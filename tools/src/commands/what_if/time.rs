@@ -1,13 +1,14 @@
 //! How long the copies take, and the words for the rate behind that time.
 
-use super::{Forecast, ask};
+use super::Forecast;
+use crate::Outcome;
 use crate::mds_link::MdsLink;
-use crate::{Outcome, unexpected_answer};
 use mds::copy_time::{DiskRates, RateOrigin};
 use std::collections::BTreeMap;
+use wire::CsId;
+use wire::ask;
 use wire::license::size_text;
-use wire::mds_api::{ClusterStat, WhatIfReply, WhatIfRequest};
-use wire::{CsId, Feature};
+use wire::mds_api::ClusterStat;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Basis {
@@ -26,11 +27,7 @@ pub struct Estimate {
 }
 
 pub fn disk_rates(link: &mut MdsLink, stat: &ClusterStat) -> Outcome<DiskRates> {
-    let mut measured = Vec::new();
-    if link.cluster_info().level.has(Feature::CopyRates) {
-        let WhatIfReply::Rates(rates) = ask(link, WhatIfRequest::Rates)? else { return unexpected_answer() };
-        measured = rates;
-    }
+    let measured = link.ask(ask::CopyRates)?;
     Ok(DiskRates::new(&stat.cs, &admin::drives::ask(link)?, &measured))
 }
 

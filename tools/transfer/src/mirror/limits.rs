@@ -4,12 +4,12 @@
 
 use super::base::Pair;
 use crate::Result;
-use crate::site::{Site, about, unexpected};
+use crate::site::{Site, about};
 use crate::tree::{self, Tree, join};
 use std::collections::HashMap;
 use wire::FileId;
-use wire::mds_api::{MdsReply, MdsRequest};
-use wire::property::{KNOWN, PropertyRequest, QUOTA};
+use wire::ask;
+use wire::property::{KNOWN, QUOTA};
 
 /// The values of a file's own properties, by their names.
 type Values = HashMap<String, String>;
@@ -31,14 +31,14 @@ pub fn copy(pair: &Pair, sent: &Tree) -> Result<Vec<String>> {
             if wanted.get(name) == found.get(name) || name == QUOTA && entry.path.is_empty() {
                 continue;
             }
-            let set = PropertyRequest::Set {
+            let set = ask::SetProperty {
                 file,
                 name: name.into(),
                 value: wanted.get(name).cloned(),
                 recursive: false,
             };
-            match target.site.cluster.mds(MdsRequest::Properties(Box::new(set))) {
-                Ok(_) => {}
+            match target.site.ask(set) {
+                Ok(()) => {}
                 Err(why) if why.status().is_none() => return Err(about(target.path)(why)),
                 Err(why) => {
                     problems.push(format!("{} has not got its {name}: {why}", join(target.path, &entry.path)))
@@ -51,15 +51,12 @@ pub fn copy(pair: &Pair, sent: &Tree) -> Result<Vec<String>> {
 
 /// `None` for a file that was removed, or has left the directory that this node sees.
 fn own_values(site: &Site, files: impl Iterator<Item = FileId>) -> client::Result<Vec<Option<Values>>> {
-    let replies =
-        site.all(files.map(|file| MdsRequest::Properties(Box::new(PropertyRequest::Get { file }))))?;
-    let values = |reply: client::Result<MdsReply>| match reply {
-        Ok(MdsReply::Properties(all)) => {
-            let own = all.into_iter().filter(|property| !property.inherited);
-            Ok(Some(own.map(|property| (property.name, property.value)).collect()))
-        }
-        Ok(other) => unexpected(other),
-        Err(_) => Ok(None),
+    let values = |all: Vec<wire::property::Property>| {
+        all.into_iter()
+            .filter(|property| !property.inherited)
+            .map(|property| (property.name, property.value))
+            .collect()
     };
-    replies.into_iter().map(values).collect()
+    let replies = site.all(files.map(|file| ask::GetProperties { file }))?;
+    Ok(replies.into_iter().map(|reply| reply.ok().map(values)).collect())
 }

@@ -2,10 +2,11 @@
 //!
 //! Rollbacks and later snapshots copy the attribute, so it counts only in the snapshot that it names.
 
-use crate::site::{Site, unexpected};
+use crate::site::Site;
 use client::Result;
 use serde::{Deserialize, Serialize};
-use wire::mds_api::{MdsReply, MdsRequest, SnapshotId, SnapshotInfo};
+use wire::ask;
+use wire::mds_api::{SnapshotId, SnapshotInfo};
 use wire::{FileId, Status};
 
 const XATTR: &str = "pstorage.receipt";
@@ -43,9 +44,8 @@ impl Receipt {
 
     /// The one that a file or directory has, whichever snapshot it names.
     pub fn read(site: &Site, root: FileId) -> Result<Option<Receipt>> {
-        match site.cluster.mds(MdsRequest::GetXattr { file: root, name: XATTR.into() }) {
-            Ok(MdsReply::Xattr { value }) => Ok(serde_json::from_slice(&value).ok()),
-            Ok(other) => unexpected(other),
+        match site.ask(ask::GetXattr { file: root, name: XATTR.into() }) {
+            Ok(value) => Ok(serde_json::from_slice(&value).ok()),
             Err(error) if error.status() == Some(Status::NoAttribute) => Ok(None),
             Err(error) => Err(error),
         }

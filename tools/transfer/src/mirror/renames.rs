@@ -7,12 +7,13 @@ use super::base::Base;
 use super::receipt::Receipt;
 use super::side::Side;
 use crate::policy::{Policies, unless_denied};
-use crate::site::{if_found, unexpected};
+use crate::site::if_found;
 use crate::tree::{Entry, Tree};
 use client::Result;
 use std::collections::{HashMap, HashSet};
 use wire::FileId;
-use wire::mds_api::{MAX_TRASH_BATCH, MdsReply, MdsRequest, TrashRequest};
+use wire::ask;
+use wire::mds_api::MAX_TRASH_BATCH;
 
 /// The files of the copy that this round delivers under other names, each before its directory. Call it before the round is
 /// published.
@@ -39,20 +40,16 @@ pub fn find(copy: &Side, live: &Policies, base: &Base, new: &Tree, receipt: &Rec
 
 /// Deletes those of the files that are in the trash. One whose name another file has taken is not: it has got that one's data.
 pub fn purge(copy: &Side, files: &[FileId]) -> Result<()> {
-    let ask = |request| copy.site.cluster.mds(MdsRequest::Trash(Box::new(request)));
     let mut trash = HashSet::new();
     let mut next = (!files.is_empty()).then_some(FileId(0));
     while let Some(after) = next {
-        let page = match ask(TrashRequest::List { root: copy.directory, path: String::new(), after })? {
-            MdsReply::Trash(page) => page,
-            other => return unexpected(other),
-        };
+        let page = copy.site.ask(ask::ListTrash { root: copy.directory, path: String::new(), after })?;
         trash.extend(page.entries.iter().map(|entry| entry.file));
         next = page.next;
     }
     let files: Vec<FileId> = files.iter().copied().filter(|file| trash.contains(file)).collect();
     // A confined node is refused an entry that has just expired.
-    files
-        .chunks(MAX_TRASH_BATCH)
-        .try_for_each(|batch| unless_denied(if_found(ask(TrashRequest::Purge(batch.to_vec())))))
+    files.chunks(MAX_TRASH_BATCH).try_for_each(|batch| {
+        unless_denied(if_found(copy.site.ask(ask::PurgeTrash { files: batch.to_vec() })))
+    })
 }

@@ -18,7 +18,8 @@ use crate::site::{Site, about, identity, if_found};
 use crate::tree;
 use shards::host::unix_ms;
 use wire::Status;
-use wire::mds_api::{FileKind, MdsRequest, Mirror, MirrorRole, SnapshotInfo};
+use wire::ask;
+use wire::mds_api::{FileKind, Mirror, MirrorRole, SnapshotInfo};
 
 pub struct Job<'a> {
     pub path: String,
@@ -274,7 +275,7 @@ fn note_synced(source: &Side, pair: u64, synced_ms: u64) -> Result<()> {
 fn keep_diverged(target: &Side, base: Option<&SnapshotInfo>, notify: &dyn Fn(&str)) -> Result<()> {
     let (site, failed) = (target.site, about(target.path));
     let all = site.snapshots(target.directory).map_err(failed)?;
-    let attr = site.attr(MdsRequest::GetAttr { file: target.directory }).map_err(failed)?;
+    let attr = site.ask(ask::GetAttr { file: target.directory }).map_err(failed)?;
     // An earlier round may have kept it, and failed afterwards.
     let kept = all.iter().rfind(|snapshot| is_named_by_time(snapshot, DIVERGED));
     for snapshot in base.into_iter().chain(kept) {

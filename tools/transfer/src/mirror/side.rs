@@ -5,7 +5,8 @@ use crate::site::{Site, about};
 use crate::stream::Identity;
 use shards::host::{random_bytes, unix_ms};
 use shards::text::Civil;
-use wire::mds_api::{MdsRequest, SnapshotInfo};
+use wire::ask;
+use wire::mds_api::SnapshotInfo;
 use wire::{FileId, Status};
 
 /// The snapshot of a round.
@@ -71,6 +72,6 @@ impl Side<'_> {
 
     /// Tells the failure of one file from that of the cluster or the link.
     pub fn check_reachable(&self) -> Result<()> {
-        self.site.attr(MdsRequest::GetAttr { file: self.directory }).map(drop).map_err(about(self.path))
+        self.site.ask(ask::GetAttr { file: self.directory }).map(drop).map_err(about(self.path))
     }
 }

@@ -25,8 +25,8 @@ use crate::stream::Identity;
 use crate::tree::{self, Entry, Tree, join};
 use client::Result;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use wire::FileId;
 use wire::mds_api::{FileAttr, FileKind, MAX_SNAPSHOTS, MirrorRole, SnapshotId, SnapshotInfo};
-use wire::{Feature, FileId};
 
 /// Of the snapshots that the copy's directory can have, so many are left to rounds, besides those of `--keep`.
 const RESERVED: usize = 8;
@@ -134,7 +134,7 @@ impl<'a> UserSnapshots<'a> {
             // As the rollback pairs the two trees.
             let (attr, links) = &before[&**path];
             let is_linked = attr.kind == FileKind::File && attr.links > 1;
-            let keeps_links = site.level().has(Feature::KeptLinks) && links.len() == attr.links as usize;
+            let keeps_links = links.len() == attr.links as usize;
             let stays = after.get(&**path).is_some_and(|(new, new_links)| {
                 new.kind == attr.kind && (!is_linked || keeps_links && new_links == links)
             });

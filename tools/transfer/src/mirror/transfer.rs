@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 use wire::mds_api::{LeaseMode, SnapshotId};
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 /// An interruption repeats the data of about this much time.
 const RECORD_PROGRESS_EVERY: Duration = Duration::from_secs(1);
@@ -245,9 +245,6 @@ impl<'a, 'b> Transfer<'a, 'b> {
             pair.check_reachable()?;
             let offset = self.durable_offset(index);
             if failed_at.replace(offset) == Some(offset) {
-                if !pair.sides[1].site.level().has(Feature::PartialRounds) {
-                    return Err(Failure::of(fault, pair, path));
-                }
                 return self.skip(step, &fault).map_err(|error| Failure::of(error.into(), pair, path));
             }
             // The time of waiting must not count, or each try would record a step towards the same failure.

@@ -5,17 +5,16 @@ mod period;
 
 pub use period::{Period, PeriodError, hour_text};
 
-use super::{Metadata, listing};
+use super::listing;
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::ask;
 use wire::usage::records::{HOUR_MS, RecordKey, RecordPage, RecordQuery, STALL_CAUSES, UsageRecord};
-use wire::usage::{UsageReply, UsageRequest};
-use wire::{Feature, FileId, ROOT};
+use wire::{FileId, ROOT};
 
 /// A master that can't read some records fetches them from the other metadata servers.
 const REPAIR_WAIT: Duration = Duration::from_secs(5);
@@ -117,7 +116,8 @@ impl Reader {
     pub fn read(&mut self, link: &mut MdsLink) -> Result<Option<Vec<Record>>> {
         let Some(after) = self.after.clone() else { return Ok(None) };
         let query = RecordQuery { top: ROOT, path: self.path.clone(), after, end_hour: self.end_hour };
-        let page = whole_page(REPAIR_WAIT, || ask(link, &query))?;
+        let page =
+            whole_page(REPAIR_WAIT, || link.ask(ask::UsageRecords { query: Box::new(query.clone()) }))?;
         self.after = page.next;
         let this_hour = u32::try_from(shards::host::unix_ms() / HOUR_MS).unwrap_or(u32::MAX);
         let open_hour = page.open_hour.min(this_hour);
@@ -150,23 +150,6 @@ fn whole_page(within: Duration, mut ask: impl FnMut() -> Result<RecordPage>) -> 
             Some(hour) if began.elapsed() >= within => return Err(Error::DamagedRecords { hour }),
             Some(_) => std::thread::sleep(REPAIR_PAUSE),
         }
-    }
-}
-
-fn ask(link: &mut MdsLink, query: &RecordQuery) -> Result<RecordPage> {
-    let needed = Feature::UsageRecords.level();
-    match link.request(MdsRequest::Usage(Box::new(UsageRequest::Records(Box::new(query.clone()))))) {
-        Ok(MdsReply::Usage(reply)) => match *reply {
-            UsageReply::Records(page) => Ok(*page),
-            _ => Err(Error::UnexpectedReply),
-        },
-        Ok(_) => Err(Error::UnexpectedReply),
-        Err(_) if link.has_answered_below(needed) => Err(Error::LevelTooLow {
-            what: "keeping usage records".into(),
-            needed,
-            level: link.cluster_info().level,
-        }),
-        Err(error) => Err(error),
     }
 }
 

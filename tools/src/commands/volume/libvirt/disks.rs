@@ -182,15 +182,14 @@ impl Written {
             .collect()
     }
 
-    /// `None`: the cluster's feature level is too low to say who has the file.
-    pub fn find(&self) -> Outcome<Option<(MdsLink, FileId)>> {
+    pub fn find(&self) -> Outcome<(MdsLink, FileId)> {
         let mut link = self.context.link()?.waiting(super::hook::CLUSTER_WITHIN);
         let file = match &self.attached {
-            // The first answer brings the level.
+            // Callers tell by this result whether the cluster answers.
             Some((_, attachment)) => link.resolve("/").map(|_| attachment.file())?,
             None => operations::resolve_file(&mut link, &self.path)?.file,
         };
-        Ok(link.cluster_info().level.has(wire::Feature::WriterGenerations).then_some((link, file)))
+        Ok((link, file))
     }
 
     /// The daemon judges a vhost-user guest too. The hook tells it of its own attachments when it makes them.

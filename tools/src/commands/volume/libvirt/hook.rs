@@ -186,7 +186,6 @@ impl Call {
                             .extend(disk.is_raw.then(|| (key_of(disk.cluster(), &disk.path), look)));
                     }
                     Verdict::Allowed => restore.allowed.push(key_of(disk.cluster(), &disk.path)),
-                    Verdict::Unknown => {}
                 }
             }
         }
@@ -276,7 +275,7 @@ impl Call {
         let Stage::Starts(Some(Restore { checked, .. })) = self.stage() else { return Ok(()) };
         for disk in &self.written {
             let Some(then) = checked.get(&key_of(disk.cluster(), &disk.path)) else { continue };
-            let Some((mut link, file)) = disk.find()? else { continue };
+            let (mut link, file) = disk.find()?;
             if !then.is_unmodified_at(&Look::at(&mut link, file, &disk.way)?) {
                 let why = format!("has changed since {} was saved", self.domain.name);
                 return Err(saves::refusal(disk, &self.domain, &why));
@@ -292,10 +291,9 @@ impl Call {
         self.enter(&Stage::Runs(Run { started_at, has_arrived, ..Run::default() }))?;
         self.places.save(&self.domain.uuid).remove()?;
         for disk in self.written.iter().filter(|disk| matches!(disk.way, Way::Nbd | Way::Ublk(_))) {
-            if let Some((mut link, file)) = disk.find()? {
-                generations
-                    .insert(key_of(disk.cluster(), &disk.path), saves::ownership(&mut link, file)?.first.0);
-            }
+            let (mut link, file) = disk.find()?;
+            generations
+                .insert(key_of(disk.cluster(), &disk.path), saves::ownership(&mut link, file)?.first.0);
         }
         self.enter(&Stage::Runs(Run { generations, started_at, has_arrived, is_saved: false }))
     }
@@ -348,9 +346,7 @@ impl Call {
         if let Some(save) = &save {
             let mut noted = Ok(());
             for (disk, look) in looks {
-                noted = noted.and(look.and_then(|look| {
-                    look.map_or(Ok(()), |(mut link, look)| saves::note(&mut link, disk, look, save))
-                }));
+                noted = noted.and(look.and_then(|(mut link, look)| saves::note(&mut link, disk, look, save)));
             }
             results.extend([noted.clone(), remember(save, noted.err())]);
         }
@@ -359,14 +355,14 @@ impl Call {
 }
 
 /// Fails for a disk that the guest had lost: a restore must not give it back.
-fn last_look(disk: &Written, generations: &BTreeMap<String, u64>) -> Outcome<Option<(MdsLink, Look)>> {
-    let Some((mut link, file)) = disk.find()? else { return Ok(None) };
+fn last_look(disk: &Written, generations: &BTreeMap<String, u64>) -> Outcome<(MdsLink, Look)> {
+    let (mut link, file) = disk.find()?;
     let look = Look::at(&mut link, file, &disk.way)?;
     let first = saves::ownership(&mut link, file)?.first.0;
     match generations.get(&key_of(disk.cluster(), &disk.path)) {
         Some(own) if *own != 0 && *own != first => {
             Err(format!("the guest had lost {} when it was saved", disk.path))
         }
-        _ => Ok(Some((link, look))),
+        _ => Ok((link, look)),
     }
 }

@@ -6,12 +6,11 @@ use super::disks::{Wanted, Way, Written};
 use super::saves;
 use crate::mds_link::{BUSY_WAIT, MdsLink};
 use crate::operations::{self, volumes};
-use crate::{Outcome, attached, unexpected_answer};
+use crate::{Outcome, attached};
 use std::time::{Duration, Instant};
-use wire::mds_api::{
-    AttachmentChange, FenceRequest, MdsReply, MdsRequest, VolumeInfo, VolumeReply, VolumeRequest,
-};
-use wire::{Feature, FileId};
+use wire::FileId;
+use wire::ask;
+use wire::mds_api::{AttachmentChange, VolumeInfo};
 
 /// 400 guests may ask at once.
 const ASK_EVERY: Duration = Duration::from_millis(250);
@@ -22,10 +21,8 @@ pub fn is_this_host(host: &str) -> bool {
 
 /// Its `hosts` are those that have it open or reserved.
 pub fn describe(link: &mut MdsLink, file: FileId) -> Outcome<VolumeInfo> {
-    match link.ask(&MdsRequest::ListVolumes { top: file, after: String::new(), limit: 1 })? {
-        MdsReply::VolumePage(mut page) => page.volumes.pop().map_or_else(unexpected_answer, Ok),
-        _ => unexpected_answer(),
-    }
+    let mut page = link.ask(ask::ListVolumes { top: file, after: String::new(), limit: 1 })?;
+    Ok(page.volumes.pop().ok_or(admin::Error::IncompleteReply { what: "the volume" })?)
 }
 
 /// Repeats a look for as long as it finds an obstacle, which may be a lease that is just being returned.
@@ -42,7 +39,7 @@ pub fn await_no_obstacle(within: Duration, mut look: impl FnMut() -> Outcome<Opt
 
 /// A node that may not list the hosts is not told.
 fn fence_of_this_host(link: &mut MdsLink) -> Option<String> {
-    let Ok(MdsReply::KnownHosts(hosts)) = link.ask(&FenceRequest::List.into()) else { return None };
+    let hosts = link.ask(ask::ListHosts).ok()?;
     let own = hosts.into_iter().find(|known| is_this_host(&known.host) && known.fence.is_some())?;
     Some(format!("this host is fenced: run 'pstorage host unfence {}' on another", own.host))
 }
@@ -56,9 +53,6 @@ pub fn await_unfenced(link: &mut MdsLink) -> Outcome {
 pub fn await_free(link: &mut MdsLink, wanted: &Wanted) -> Outcome {
     let path = &wanted.entry.path;
     let file = operations::resolve_file(link, path)?.file;
-    if !link.cluster_info().level.has(Feature::WriterGenerations) {
-        return Ok(());
-    }
     await_no_obstacle(BUSY_WAIT, || {
         let served = attached::list(link, file)?;
         let users = served.iter().filter(|one| one.report.is_in_use);
@@ -92,40 +86,25 @@ pub fn forget_lost_hosts(link: &mut MdsLink, wanted: &Wanted) -> Outcome {
 
 /// Lets a mount with `handover=announced` open the image while the source has it, or ends that.
 pub fn announce_on_mount(disk: &Written, is_coming: bool) -> Outcome {
-    let Ok(Some((mut link, file))) = disk.find() else { return Ok(()) };
-    if link.cluster_info().level.has(Feature::RecordedOwners) {
-        let host = shards::host::host_name();
-        let change = if is_coming {
-            AttachmentChange::Announce { host }
-        } else {
-            AttachmentChange::CancelAnnouncement { host }
-        };
-        link.ask(&change.request(file))?;
-    }
-    Ok(())
-}
-
-/// None below the feature level at which daemons report them.
-fn hosts_that_lost(link: &mut MdsLink, file: FileId) -> Outcome<Vec<String>> {
-    if !link.cluster_info().level.has(Feature::GuestReports) {
-        return Ok(Vec::new());
-    }
-    let MdsReply::Volumes(reply) = link.ask(&VolumeRequest::LostOn { file }.into())? else {
-        return unexpected_answer();
+    let Ok((mut link, file)) = disk.find() else { return Ok(()) };
+    let host = shards::host::host_name();
+    let change = if is_coming {
+        AttachmentChange::Announce { host }
+    } else {
+        AttachmentChange::CancelAnnouncement { host }
     };
-    if let VolumeReply::LostOn(hosts) = *reply { Ok(hosts) } else { unexpected_answer() }
+    Ok(volumes::change_attachment(&mut link, file, change)?)
 }
-
 /// Refuses a migration whose source may have lost the disk. libvirt does not say which host the source is.
 pub fn check_source(disk: &Written) -> Outcome {
     // A file that is missing is one that libvirt is going to copy. Other errors stop QEMU too.
-    let Ok(Some((mut link, file))) = disk.find() else { return Ok(()) };
+    let Ok((mut link, file)) = disk.find() else { return Ok(()) };
     if saves::is_allowed(&mut link, file)? {
         return Ok(());
     }
     let path = &disk.path;
     let VolumeInfo { hosts, used_bytes, .. } = describe(&mut link, file)?;
-    if let Some(host) = hosts_that_lost(&mut link, file)?.first() {
+    if let Some(host) = link.ask(ask::LostOn { file })?.first() {
         return Err(format!("a guest on {host} has lost {path}, and must not migrate: end that guest first"));
     }
     // A vhost-user guest takes its disk only when it first uses it. An empty file is the target of a copy.

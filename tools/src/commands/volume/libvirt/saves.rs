@@ -9,12 +9,13 @@ use super::hook::CLUSTER_WITHIN;
 use super::owners::{await_no_obstacle, describe, is_this_host};
 use crate::mds_link::MdsLink;
 use crate::operations::{self, listing};
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
-use wire::mds_api::{ANNOUNCEMENT_LASTS, MdsReply, MdsRequest, OwnerAction, Ownership};
+use wire::ask;
+use wire::mds_api::{ANNOUNCEMENT_LASTS, OwnerAction, Ownership};
 use wire::{FileId, Status};
 
 const NOTE_XATTR: &str = "pstorage.saved";
@@ -102,9 +103,7 @@ struct Note {
 impl Look {
     pub fn at(link: &mut MdsLink, file: FileId, way: &Way) -> Outcome<Look> {
         let Ownership { current, written_by, .. } = ownership(link, file)?;
-        let MdsReply::Attr(attr) = link.ask(&MdsRequest::GetAttr { file })? else {
-            return unexpected_answer();
-        };
+        let attr = link.ask(ask::GetAttr { file })?;
         let device = match way {
             Way::Ublk(device) => {
                 Some(Device { generation: current.0, changed_sectors: changed_sectors(device)? })
@@ -146,10 +145,7 @@ impl Note {
 }
 
 pub fn ownership(link: &mut MdsLink, file: FileId) -> Outcome<Ownership> {
-    match link.ask(&OwnerAction::Get.request(file))? {
-        MdsReply::Ownership(ownership) => Ok(ownership),
-        _ => unexpected_answer(),
-    }
+    Ok(link.ask(ask::Owner { client: wire::ClientId(0), file, action: OwnerAction::Get })?)
 }
 
 fn changed_sectors(device: &Path) -> Outcome<u64> {
@@ -161,9 +157,8 @@ fn changed_sectors(device: &Path) -> Outcome<u64> {
 }
 
 fn read(link: &mut MdsLink, file: FileId) -> Outcome<Option<Note>> {
-    match link.ask(&MdsRequest::GetXattr { file, name: NOTE_XATTR.into() }) {
-        Ok(MdsReply::Xattr { value }) => Ok(serde_json::from_slice(&value).ok()),
-        Ok(_) => unexpected_answer(),
+    match link.ask(ask::GetXattr { file, name: NOTE_XATTR.into() }) {
+        Ok(value) => Ok(serde_json::from_slice(&value).ok()),
         Err(why) if why.status() == Some(Status::NoAttribute) => Ok(None),
         Err(why) => Err(why.into()),
     }
@@ -206,12 +201,10 @@ pub enum Verdict {
     Unchanged(Save, Look),
     /// By the administrator.
     Allowed,
-    /// The cluster's feature level is too low.
-    Unknown,
 }
 
 pub fn check(disk: &Written, domain: &Domain, image: &Image) -> Outcome<Verdict> {
-    let Some((mut link, file)) = disk.find()? else { return Ok(Verdict::Unknown) };
+    let (mut link, file) = disk.find()?;
     let now = Look::at(&mut link, file, &disk.way)?;
     let name = &domain.name;
     let why = match read(&mut link, file)? {
