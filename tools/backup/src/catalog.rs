@@ -143,8 +143,7 @@ impl Catalog {
             unreadable.iter().filter(|name| series.last().is_none_or(|last| !last.follows.contains(name)));
         let highest = series.iter().filter_map(|backup| backup.number).max().unwrap_or(0);
         new.number = Some(highest.saturating_add(unknown.count() as u64 + 1));
-        let unnumbered = series.iter().filter(|backup| backup.number.is_none()).map(|backup| &backup.name);
-        new.follows = unnumbered.chain(unreadable).cloned().collect();
+        new.follows = crate::legacy::unnumbered(series).chain(unreadable).cloned().collect();
     }
 }
 

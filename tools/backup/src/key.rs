@@ -24,7 +24,7 @@ impl Key {
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Option<Key> {
-        // Release 0.7 knows only this reading.
+        // A repository gets this reading of a passphrase. Of hexadecimal digits, those of release 0.7 have it too.
         let exact =
             str::from_utf8(bytes).map_or(bytes, |text| text.trim_start_matches('\u{feff}').trim().as_bytes());
         if !FILE_BYTES.contains(&exact.len()) || !FILE_BYTES.contains(&bytes.len()) {

@@ -14,6 +14,7 @@
 //! | [`restore`], `reader` | reads all of a backup; reads parts of its files |
 //! | `pins`, `prune` | what is in use; deleting the rest |
 //! | [`to_file`], [`mount`] | backups without a cluster |
+//! | `legacy` | what only the backups of earlier releases need |
 
 mod catalog;
 mod error;
@@ -21,6 +22,7 @@ mod fetch;
 mod header;
 mod inventory;
 mod key;
+mod legacy;
 pub mod manifest;
 mod map;
 pub mod mount;

@@ -7,11 +7,9 @@ use shards::text::Civil;
 use std::collections::{BTreeSet, HashMap};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 
-const VERSION: u32 = 1;
-/// Release 0.7 must refuse a backup that has left files out: it would take their earlier versions for those of the snapshot.
-const VERSION_WITH_LEFT_OUT: u32 = 2;
+const VERSION: u32 = 2;
 
-/// Release 0.7 writes none of the fields that have a default.
+/// Old manifests lack the fields that have a default (see `legacy`).
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     pub version: u32,
@@ -194,11 +192,6 @@ impl Manifest {
         Manifest { version: VERSION, name, cluster, path, created_ms, snapshot, ..Manifest::default() }
     }
 
-    pub fn leave_out(&mut self, file: LeftOut) {
-        self.version = VERSION_WITH_LEFT_OUT;
-        self.left_out.push(file);
-    }
-
     pub(crate) fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("it has no map")
     }
@@ -207,7 +200,7 @@ impl Manifest {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, &'static str> {
         let manifest: Manifest =
             serde_json::from_slice(bytes).map_err(|_| "it is malformed, or of a newer release")?;
-        if !(VERSION..=VERSION_WITH_LEFT_OUT).contains(&manifest.version) {
+        if !(crate::legacy::MANIFEST_VERSION..=VERSION).contains(&manifest.version) {
             return Err("a newer release has written it");
         }
         if manifest.is_tree() { Ok(manifest) } else { Err("its entries are no tree") }

@@ -318,22 +318,17 @@ impl Writer {
     }
 }
 
-/// Sets aside the packs of the base that were cut. Where it has no length, as from release 0.7, the table shows that.
+/// Sets aside the packs of the base that were cut.
 fn check_packs(repository: &Repository, base: &Manifest, inventory: &mut Inventory) -> Result<()> {
-    let mut jobs = Vec::new();
+    let mut without_length = Vec::new();
     for (pack, bytes) in base.needs() {
         if let Some(fault) = inventory.fault(pack, bytes) {
             inventory.record(pack, &fault);
         } else if bytes.is_none() {
-            let repository = repository.clone();
-            let bytes = inventory.packs[&pack].bytes;
-            jobs.push((0, move || (pack, read_table(&repository, pack, bytes).map(drop))));
+            without_length.push(pack);
         }
     }
-    in_order(jobs.into_iter()).try_for_each(|(pack, checked)| match checked {
-        Err(fault) if fault.is_of_one_object() => Ok(inventory.record(pack, &fault)),
-        other => other,
-    })
+    crate::legacy::check_packs_without_length(repository, without_length, inventory)
 }
 
 /// One window of a file.

@@ -15,6 +15,7 @@
 //! | [`to_cluster`], [`to_file`] | a stream into a path of a cluster, or into a plain file |
 //! | [`mirror`] | a directory that is kept copied to another cluster |
 //! | [`disk`] | the import and export of a guest's disk |
+//! | `legacy` | what only the streams of earlier releases need |
 //!
 //! This crate is built without optimisation, so nothing here loops over the bytes of a file.
 
@@ -22,6 +23,7 @@ pub mod apply;
 pub mod checksums;
 pub mod disk;
 mod error;
+mod legacy;
 pub mod mirror;
 pub mod plan;
 pub mod policy;

@@ -7,6 +7,7 @@ mod error;
 
 pub use error::{Damage, StreamError};
 
+use crate::legacy;
 use shards::{Buf, BufMut};
 use std::io::{self, ErrorKind, Read, Write};
 use std::ops::Range;
@@ -15,10 +16,8 @@ use wire::mds_api::Special;
 use wire::name::is_valid as is_name;
 
 const MAGIC: &[u8; 8] = b"PSSTREAM";
-const VERSION: u32 = 1;
-/// Only a stream with a [`Node::Clone`] has it: release 0.6 reads all others.
-const VERSION_WITH_CLONES: u32 = 2;
-/// Only a stream with key records has it. It may have clones too.
+const VERSION: u32 = 2;
+/// Only a stream with key records has it, so that a receiver knows of them before the first record.
 const VERSION_WITH_KEYS: u32 = 3;
 /// The longest body of a record. All extended attributes of a file fit, with their lengths.
 const MAX_BODY_BYTES: usize = 4 << 20;
@@ -49,7 +48,6 @@ pub struct Header {
     pub is_directory: bool,
     /// The sum of all data records.
     pub data_bytes: u64,
-    pub has_clones: bool,
     pub keys: Keys,
 }
 
@@ -64,7 +62,6 @@ pub enum Keys {
 impl Header {
     fn version(&self) -> u32 {
         match self.keys {
-            Keys::None if self.has_clones => VERSION_WITH_CLONES,
             Keys::None => VERSION,
             Keys::BelowRoot | Keys::AtRoot => VERSION_WITH_KEYS,
         }
@@ -223,8 +220,12 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    pub fn begin(mut out: W, header: &Header) -> io::Result<Writer<W>> {
-        let preamble = preamble(header.version());
+    pub fn begin(out: W, header: &Header) -> io::Result<Writer<W>> {
+        Writer::begin_version(out, header, header.version())
+    }
+
+    fn begin_version(mut out: W, header: &Header, version: u32) -> io::Result<Writer<W>> {
+        let preamble = preamble(version);
         out.write_all(&preamble)?;
         let mut writer = Writer { out, crc: wire::crc(&preamble), written_bytes: preamble.len() as u64 };
         let flags = u32::from(header.is_directory)
@@ -296,7 +297,7 @@ impl Fields<'_> {
     }
 
     fn header(&mut self, version: u32) -> Option<Header> {
-        let (flags, has_clones) = (self.u32()?, version >= VERSION_WITH_CLONES);
+        let flags = self.u32()?;
         let keys = match (version == VERSION_WITH_KEYS, flags >> 2) {
             (false, 0) => Keys::None,
             (true, 0) => Keys::BelowRoot,
@@ -305,8 +306,7 @@ impl Fields<'_> {
         };
         let (created_ms, data_bytes, snapshot) = (self.u64()?, self.u64()?, self.identity()?);
         let base = if flags & 2 != 0 { Some(self.identity()?) } else { None };
-        let header =
-            Header { snapshot, created_ms, base, is_directory: flags & 1 != 0, data_bytes, has_clones, keys };
+        let header = Header { snapshot, created_ms, base, is_directory: flags & 1 != 0, data_bytes, keys };
         self.0.is_empty().then_some(header)
     }
 
@@ -357,7 +357,7 @@ impl Fields<'_> {
 struct Order {
     is_directory: bool,
     has_base: bool,
-    has_clones: bool,
+    allows_clones: bool,
     has_keys: bool,
     /// The part of the last file that records may still change; empty if the last record was of another kind.
     open: Range<u64>,
@@ -400,7 +400,7 @@ impl Order {
                 return from.iter().chain([path]).try_for_each(|path| self.check_path(path));
             }
             Record::Make { path, node: Node::Clone { size, of } } if self.is_directory => {
-                if *size > i64::MAX as u64 || !self.has_clones {
+                if *size > i64::MAX as u64 || !self.allows_clones {
                     return Err(Damage::Clone);
                 }
                 self.open = self.extent(*size);
@@ -492,7 +492,7 @@ impl<R: Read> Reader<R> {
         }
         frames.fill(&mut version)?;
         let version = u32::from_le_bytes(version);
-        if !(VERSION..=VERSION_WITH_KEYS).contains(&version) {
+        if !(legacy::STREAM_VERSION..=VERSION_WITH_KEYS).contains(&version) {
             return Err(StreamError::Version { version });
         }
         frames.crc = wire::crc(&preamble(version));
@@ -503,7 +503,7 @@ impl<R: Read> Reader<R> {
         let order = Order {
             is_directory,
             has_base,
-            has_clones: header.has_clones,
+            allows_clones: legacy::stream_allows_clones(version),
             has_keys: header.keys != Keys::None,
             open: 0..0,
             has_made: false,

@@ -121,7 +121,7 @@ pub fn upload(
                     let again = last.left_out.iter().find(|left| left.path == earlier.path);
                     again.map_or(Some(last.name.clone()), |left| left.as_in.clone())
                 });
-                manifest.leave_out(LeftOut { path: file.path.clone(), why: reason(why), as_in });
+                manifest.left_out.push(LeftOut { path: file.path.clone(), why: reason(why), as_in });
                 let Some(mut earlier) = earlier.cloned() else { continue };
                 if let Node::File(contents) = &mut earlier.node {
                     contents.source = None;

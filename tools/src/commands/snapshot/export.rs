@@ -136,7 +136,6 @@ impl<'a> Ends<'a> {
             base: self.old.as_ref().map(|old| old.identity.clone()),
             is_directory: self.new.is_directory,
             data_bytes: plan.data_bytes(),
-            has_clones: plan.steps.iter().any(|step| step.clones().is_some()),
             keys: match (self.new.tree.is_encrypted(), self.new.tree.has_keys()) {
                 (true, _) => Keys::AtRoot,
                 (_, true) => Keys::BelowRoot,

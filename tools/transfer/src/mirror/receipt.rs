@@ -51,7 +51,7 @@ impl Receipt {
         }
     }
 
-    /// `None` for a snapshot that was taken in this cluster, or came by a stream or by release 0.6.
+    /// `None` for a snapshot that was taken in this cluster, or came without a receipt, as by a stream.
     pub fn of(site: &Site, snapshot: &SnapshotInfo) -> Result<Option<Receipt>> {
         Ok(Receipt::read(site, snapshot.root)?.filter(|receipt| receipt.snapshot == snapshot.id.to_string()))
     }

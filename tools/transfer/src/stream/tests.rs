@@ -6,22 +6,16 @@ pub fn header(id: u8, base: Option<u8>, is_directory: bool, records: &[Record]) 
     let identity = |id: u8| Identity { id: [id; 16], name: format!("s{id}") };
     let length = |record: &Record| if let Record::Data { data, .. } = record { data.len() as u64 } else { 0 };
     let (snapshot, base, data_bytes) = (identity(id), base.map(identity), records.iter().map(length).sum());
-    let has_clones =
-        records.iter().any(|record| matches!(record, Record::Make { node: Node::Clone { .. }, .. }));
-    Header {
-        snapshot,
-        created_ms: 1_700_000_000_000,
-        base,
-        is_directory,
-        data_bytes,
-        has_clones,
-        keys: Keys::None,
-    }
+    Header { snapshot, created_ms: 1_700_000_000_000, base, is_directory, data_bytes, keys: Keys::None }
 }
 
 pub fn bytes(header: &Header, records: &[Record]) -> Vec<u8> {
+    bytes_of_version(header.version(), header, records)
+}
+
+fn bytes_of_version(version: u32, header: &Header, records: &[Record]) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut writer = Writer::begin(&mut out, header).unwrap();
+    let mut writer = Writer::begin_version(&mut out, header, version).unwrap();
     records.iter().for_each(|record| writer.write(record).unwrap());
     assert_eq!(writer.end().unwrap(), out.len() as u64);
     out
@@ -76,19 +70,19 @@ fn version_1_has_the_layout_of_its_golden_sample() {
     let golden: Vec<u8> =
         shards::text::unhex(&include_str!("golden-1.txt").replace(['\n', ' '], "")).unwrap();
     let (header, records) = sample();
-    assert_eq!(bytes(&header, &records), golden);
+    assert_eq!(bytes_of_version(legacy::STREAM_VERSION, &header, &records), golden);
     assert_eq!(parse(&golden).unwrap(), (header, records));
 }
 
 #[test]
-fn only_version_2_has_clones_and_they_stay_within_the_tree() {
+fn version_1_has_no_clones_and_those_of_version_2_stay_within_the_tree() {
     let clone = |size, of: &str| make("b", Node::Clone { size, of: of.into() });
     let records = vec![file("a", 1, None), clone(9, "a"), data(8, b"x")];
     let with_clones = header(2, None, true, &records);
     let whole = bytes(&with_clones, &records);
     assert!(whole.starts_with(b"PSSTREAM\x02\0\0\0"));
     assert_eq!(encode(&records[1]).1, b"\x01\0\0\0b\x0a\0\0\0\x09\0\0\0\0\0\0\0\x01\0\0\0a");
-    assert!(parse(&bytes(&Header { has_clones: false, ..with_clones.clone() }, &records)).is_err());
+    assert!(parse(&bytes_of_version(legacy::STREAM_VERSION, &with_clones, &records)).is_err());
     assert_eq!(parse(&whole).unwrap(), (with_clones, records));
     for (is_directory, records) in [
         (true, vec![clone(1, "../a")]),
