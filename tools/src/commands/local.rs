@@ -58,7 +58,7 @@ pub struct Shape {
     #[arg(long, value_parser = parse_replicas, allow_hyphen_values = true)]
     pub replicas: Option<(u8, u8)>,
     /// Space of each new chunk server, such as 512M or 20G (bare numbers: GB). [default: 10G, or the free space]
-    #[arg(long = "capacity", alias = "capacity-gb", value_name = "CAPACITY",
+    #[arg(long = "capacity", value_name = "CAPACITY",
           value_parser = |s: &str| parse_size(s, 1 << 30), allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
     /// Size of the journals of each new chunk server, all shards together, such as 256M (bare numbers: MB). [default:

@@ -114,7 +114,7 @@ pub struct NewCs {
     pub cores: Option<cores::List>,
     /// Space for chunks, such as 500G (bare numbers: MB). [default: 95 % of what is free, and it grows with
     /// the file system]
-    #[arg(long = "capacity", alias = "capacity-mb", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
+    #[arg(long = "capacity", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
     /// Without `capacity_bytes`: the server takes at most so much, and does not grow with its file system.
