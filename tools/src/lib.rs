@@ -1,6 +1,6 @@
 //! The administrator's command: pstorage.
 //!
-//! The [`commands`] parse their arguments and print, with [`tables`]. The work that they share is in the crates below:
+//! The `commands` parse their arguments and print, with `tables`. The work that they share is in the crates below:
 //! [`admin`], [`transfer`], [`pstorage_http`] and [`backup`].
 
 // These shadow the macros of the standard library in all modules below, so that no name of a host, a mount or a file can
@@ -17,16 +17,17 @@ macro_rules! eprintln {
     ($($words:tt)+) => { std::eprintln!("{}", shards::output::one_line(&format!($($words)+))) };
 }
 
-pub mod commands;
-pub mod conf;
+mod commands;
+mod conf;
 mod help;
 pub mod programs;
 mod retention;
-pub mod tables;
+mod tables;
 mod typed;
 
-pub use admin::{attached, mds_link, operations, poll};
+pub use commands::setup::token::JoinToken;
 
+use admin::mds_link::MdsLink;
 #[cfg(test)]
 use admin::sample;
 use discovery::Found;
@@ -40,14 +41,14 @@ use wire::NodeId;
 
 /// What every command needs to know.
 #[derive(Clone, Debug)]
-pub struct Context {
+struct Context {
     pub cluster: Option<String>,
     pub etc: PathBuf,
     pub json: bool,
 }
 
 /// Errors of commands are sentences for the administrator, on one line.
-pub type Outcome<T = ()> = Result<T, String>;
+type Outcome<T = ()> = Result<T, String>;
 
 /// Replaces a small text file atomically.
 fn store(path: &Path, file: TextFile) -> Outcome {
@@ -102,12 +103,12 @@ impl Context {
         Ok(self.access()?.find()?)
     }
 
-    pub fn link(&self) -> Outcome<mds_link::MdsLink> {
+    pub fn link(&self) -> Outcome<MdsLink> {
         Ok(self.access()?.link()?)
     }
 
     /// Connects through the metadata servers that the administrator named, if any.
-    pub fn link_by(&self, named: &[SocketAddr]) -> Outcome<mds_link::MdsLink> {
+    pub fn link_by(&self, named: &[SocketAddr]) -> Outcome<MdsLink> {
         if named.is_empty() {
             return self.link();
         }
@@ -222,14 +223,14 @@ impl Context {
 
 /// How commands take the paths that they are given.
 #[derive(clap::Args)]
-pub struct Paths {
+struct Paths {
     /// Treat paths as paths inside the cluster, even if they are on a mount of this host.
     #[arg(short = 'p')]
     pub inside: bool,
 }
 
 /// A path of this host that leads into a mounted cluster.
-pub struct OnMount {
+struct OnMount {
     pub cluster: String,
     /// The path inside the cluster.
     pub inside: String,
@@ -238,7 +239,7 @@ pub struct OnMount {
 
 /// The cluster that is mounted where a path of this host leads. The mount itself is not asked, unless a link leads
 /// there: if its cluster is in trouble, it may not answer.
-pub fn on_mount(path: &str) -> Option<OnMount> {
+fn on_mount(path: &str) -> Option<OnMount> {
     let mut plain = PathBuf::new();
     for part in std::path::absolute(path).ok()?.components() {
         if part == Component::ParentDir {
@@ -267,12 +268,12 @@ fn inside_mount(plain: &Path) -> Option<OnMount> {
 }
 
 /// How many replicas writes need if only the `normal` number was given: one server may be away.
-pub fn usual_minimum(normal: u8) -> u8 {
+fn usual_minimum(normal: u8) -> u8 {
     normal.saturating_sub(1).max(1)
 }
 
 /// Prints a value for programs.
-pub fn print_json(value: &impl serde::Serialize) -> Outcome {
+fn print_json(value: &impl serde::Serialize) -> Outcome {
     print_page(serde_json::to_string_pretty(value).map_err(|e| e.to_string())?);
     Ok(())
 }
@@ -289,7 +290,7 @@ fn page_of(lines: &[String]) -> String {
 
 /// The flag of a command that asks before it lowers redundancy, or does what can't be undone.
 #[derive(clap::Args, Clone, Copy)]
-pub struct Consent {
+struct Consent {
     /// Do not ask. Without a terminal nothing is asked either.
     #[arg(short = 'y', long)]
     yes: bool,
@@ -320,7 +321,7 @@ fn confirm(yes: bool, question: &str) -> Outcome {
 }
 
 /// `N` or `N:M`: the wanted number of replicas, and how many of them writes need at least.
-pub fn parse_replicas(text: &str) -> Outcome<(u8, u8)> {
+fn parse_replicas(text: &str) -> Outcome<(u8, u8)> {
     let number = |digits: &str| input::trim(digits).parse::<u8>().ok().filter(|n| (1..=15).contains(n));
     let text = input::bare(text);
     let read = match text.split_once(':') {
@@ -337,7 +338,7 @@ pub fn parse_replicas(text: &str) -> Outcome<(u8, u8)> {
 }
 
 /// A server's number as people type or paste it: `3`, `CS#3` or `cs3`, with `kind` before it.
-pub fn parse_id(kind: &str, text: &str) -> Outcome<u32> {
+fn parse_id(kind: &str, text: &str) -> Outcome<u32> {
     let lower = input::keyword(text);
     let digits =
         lower.strip_prefix(&*kind.to_ascii_lowercase()).map_or(&*lower, |rest| rest.trim_start_matches('#'));

@@ -28,7 +28,6 @@ pub mod operations;
 pub mod poll;
 pub mod properties;
 pub mod replica_writes;
-#[doc(hidden)]
 pub mod sample;
 pub mod sites;
 

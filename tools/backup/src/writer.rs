@@ -9,7 +9,6 @@ use crate::inventory::Inventory;
 use crate::manifest::{Contents, Entry, Manifest, Window};
 use crate::map::Map;
 use crate::pack::{Blob, PackId, Place, SPARE_MAPS, read_table};
-use crate::parallel::in_order;
 use crate::pins::{PINS, Pin, run_of};
 use crate::repository::{MANIFESTS, Repository};
 use crate::seal::Digest;

@@ -1,9 +1,9 @@
 //! Who belongs to the cluster: `auth-node`, `passwd`, `rotate-key`, `list-nodes`, `deauth-node`.
 
 use super::roles;
-use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{iso_time, table};
 use crate::{Context, Outcome};
+use admin::mds_link::{connect_encrypted, receive};
 use serde_json::json;
 use shards::blocking::BlockingConn;
 use shards::input::{Password, TextFile, ask_secret};

@@ -1,8 +1,8 @@
 //! `backup-metadata`.
 
 use super::recover::time_text;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, on_mount};
+use admin::mds_link::MdsLink;
 use mds::recovery::{MetadataCopy, backup};
 use shards::plural;
 use shards::text::at;

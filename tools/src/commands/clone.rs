@@ -1,8 +1,8 @@
 //! `clone`: a new file with the data of another one, without copying. Paths are those inside the cluster.
 
 use super::volume::with_advice_on_parents;
-use crate::operations::{clones, create_parents, snapshots, split};
 use crate::{Context, Outcome};
+use admin::operations::{clones, create_parents, snapshots, split};
 use wire::mds_api::FileKind;
 
 pub fn clone(context: &Context, from: &str, to: &str, key: Option<&str>, parents: bool) -> Outcome {

@@ -1,7 +1,7 @@
 //! `get-config`, `set-config`.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use mds::state::config::{ARCHIVE_COPIES, AUDIT_SIZE_MB, USAGE_KEEP_DAYS};
 use shards::input::keyword;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The attribute `encryption-key` of `set-attr`.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use shards::input::{self, keyword};
 use wire::ask;
 use wire::encryption::{ENCRYPTION_KEY, KEY_XATTR, KeyRecord};

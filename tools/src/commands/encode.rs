@@ -3,9 +3,9 @@
 //! Each chunk is asked for once under each master. So the command ends although writers thaw chunks again.
 
 use super::properties;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths};
 use admin::coding;
+use admin::mds_link::MdsLink;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shards::{plural, plural_as};

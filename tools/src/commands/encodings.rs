@@ -2,7 +2,7 @@
 
 use super::properties;
 use crate::Outcome;
-use crate::mds_link::MdsLink;
+use admin::mds_link::MdsLink;
 use shards::plural_as;
 use wire::FileId;
 use wire::ask;

@@ -1,9 +1,9 @@
 //! `get-event`: the event log and the audit log.
 
 use super::stat::event_line;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, tables};
 use admin::audit::{self, Entry};
+use admin::mds_link::MdsLink;
 use std::time::Duration;
 use wire::mds_api::{AuditQuery, Event, MAX_AUDIT_ENTRIES, Severity};
 

@@ -86,7 +86,7 @@ pub fn explain(context: &Context, what: &str) -> Outcome {
     };
     let attached = match &story {
         Explanation::File(_) => {
-            link.resolve(what).and_then(|attr| crate::attached::list(&mut link, attr.file))?
+            link.resolve(what).and_then(|attr| admin::attached::list(&mut link, attr.file))?
         }
         _ => Vec::new(),
     };

@@ -1,8 +1,8 @@
 //! `health`: the conditions that keep the cluster from being healthy.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
 pub use admin::health::{ask_with_stat, unanswered};
+use admin::mds_link::MdsLink;
 use health::Code;
 use shards::output::{one_line, printable};
 use std::process::ExitCode;

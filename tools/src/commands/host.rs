@@ -2,8 +2,8 @@
 
 use super::room;
 use super::setup::{remove_host, set_address};
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, tables};
+use admin::mds_link::MdsLink;
 use serde_json::json;
 use shards::host::host_name;
 use std::collections::HashSet;

@@ -1,7 +1,7 @@
 //! Paths of this host, typed where a command would take them for paths inside the cluster.
 
-use crate::operations::resolve;
 use crate::{Context, Outcome};
+use admin::operations::resolve;
 use std::path::{Path, PathBuf};
 use system::fstab::Fstab;
 use wire::Status;

@@ -2,9 +2,9 @@
 
 mod copies;
 
-use crate::mds_link::MdsLink;
 use crate::tables::{self, human};
 use crate::{Context, Outcome, confirm};
+use admin::mds_link::MdsLink;
 use clap::Subcommand;
 use client::keys::{Keyring, Secrets};
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! `maintenance`: takes a host out of service for a while, without a rebuild.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, parse_id, tables};
+use admin::mds_link::MdsLink;
 use serde_json::json;
 use shards::plural;
 use std::time::Duration;

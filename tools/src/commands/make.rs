@@ -285,7 +285,7 @@ fn stored_nonce(path: &Path) -> std::io::Result<[u8; 16]> {
 }
 
 /// The number of a new chunk server. The same nonce gets the same number.
-pub(super) fn ask_number(link: &mut crate::mds_link::MdsLink, nonce: [u8; 16]) -> Outcome<wire::CsId> {
+pub(super) fn ask_number(link: &mut admin::mds_link::MdsLink, nonce: [u8; 16]) -> Outcome<wire::CsId> {
     Ok(link.ask(ask::NewCs { host: shards::host::host_name(), nonce })?)
 }
 

@@ -2,8 +2,8 @@
 
 use super::make::{check_ip, check_mounted, tell_made};
 use super::services;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use indicatif::ProgressBar;
 use mds::control::{MdsControl, MdsPeer};
 use shards::host::random_hex;

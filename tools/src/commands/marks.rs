@@ -1,7 +1,7 @@
 //! `marks` and `accept`: the files whose contents are in doubt after a recovery or a salvage.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, print_json};
+use admin::mds_link::MdsLink;
 use serde_json::{Value, json};
 use shards::plural;
 use wire::FileId;

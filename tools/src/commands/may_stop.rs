@@ -2,8 +2,8 @@
 //! `pstorage-shutdown.service` before the host goes down (docs/internals/hosts.md).
 
 use super::services;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

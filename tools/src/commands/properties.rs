@@ -1,7 +1,7 @@
 //! The part of `set-attr` and `get-attr` that deals with properties ([`wire::property`]).
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 pub use admin::properties::{Change, json, of};
 use wire::FileId;
 use wire::property::{self, KNOWN, Known, NONE, Property};

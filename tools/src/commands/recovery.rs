@@ -2,8 +2,8 @@
 
 use super::marks;
 use super::recover::time_text;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, print_json};
+use admin::mds_link::MdsLink;
 use serde_json::json;
 use std::time::{Duration, Instant};
 use wire::FileId;

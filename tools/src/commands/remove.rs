@@ -1,7 +1,7 @@
 //! `rm-cs`: removes a chunk server, or ends a removal.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, parse_id};
+use admin::mds_link::MdsLink;
 use indicatif::{ProgressBar, ProgressStyle};
 use shards::plural;
 use std::time::Duration;

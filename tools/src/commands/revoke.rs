@@ -1,7 +1,7 @@
 //! `revoke`: takes the leases of files away from clients.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use std::time::Duration;
 use wire::FileId;
 use wire::ask;

@@ -1,9 +1,9 @@
 //! What nodes may do: `make-token`, `list-tokens`, `revoke-token`, `set-role`, `show-role`.
 
 use super::setup::token::JoinToken;
-use crate::mds_link::MdsLink;
 use crate::tables::{iso_time, table};
 use crate::{Context, Outcome, Paths, parse_id};
+use admin::mds_link::MdsLink;
 use serde_json::{Value, json};
 use shards::input;
 use shards::output::one_line;

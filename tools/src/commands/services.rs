@@ -4,9 +4,9 @@
 //! holds a lock on a file there. The lock is only looked up, never taken: a server that starts meanwhile is not
 //! disturbed.
 
-use crate::mds_link::MdsLink;
 use crate::tables::{cs_status, mds_status, table};
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use engine::host_list::dir_of;
 use shards::input::{self, Line, TextFile};
 use shards::predecessor::holder;

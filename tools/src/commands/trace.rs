@@ -1,9 +1,9 @@
 //! `trace FILE`: does a request, and shows where its time went; `trace --slow`: the slow requests that servers remember.
 
 use super::stat::ask;
-use crate::mds_link::MdsLink;
 use crate::tables::{precise_iso_time, table};
 use crate::{Context, Outcome, Paths};
+use admin::mds_link::MdsLink;
 use clap::Args;
 use client::core::PartTrace;
 use client::{Cluster, File};

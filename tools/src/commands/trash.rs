@@ -1,7 +1,7 @@
 //! `trash`: lists, restores and deletes what was removed below directories with the attribute `trash`.
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, confirm, retention, tables};
+use admin::mds_link::MdsLink;
 use serde_json::{Value, json};
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};

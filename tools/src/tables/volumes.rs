@@ -1,7 +1,7 @@
 //! The table of volumes, for `volume list` and `top`.
 
 use super::{Cell, Grid, Row, duration, host, human};
-use crate::operations::listing::{Totals, Volume};
+use admin::operations::listing::{Totals, Volume};
 use shards::plural;
 
 /// A row's id is its volume's index.

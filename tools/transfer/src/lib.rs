@@ -6,7 +6,7 @@
 //! | [`site`] | a cluster, whose files are named by their ids |
 //! | [`tree`] | the listing of a tree |
 //! | [`plan`], `relatives` | what differs between two trees, and which files are clones |
-//! | [`checksums`] | whether files of two clusters have the same data |
+//! | `checksums` | whether files of two clusters have the same data |
 //! | [`send`] | a plan as records |
 //! | [`apply`], `writing` | records into a staging directory |
 //! | [`staging`] | a staging directory that outlasts an interruption |
@@ -20,7 +20,7 @@
 //! This crate is built without optimisation, so nothing here loops over the bytes of a file.
 
 pub mod apply;
-pub mod checksums;
+mod checksums;
 pub mod disk;
 mod error;
 mod legacy;

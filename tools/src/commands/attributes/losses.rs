@@ -2,7 +2,7 @@
 
 use super::super::properties;
 use crate::Outcome;
-use crate::mds_link::MdsLink;
+use admin::mds_link::MdsLink;
 use wire::FileId;
 use wire::ask;
 use wire::attribute::{Attribute, Policy};

@@ -3,7 +3,7 @@
 use super::health::set_property;
 use crate::Outcome;
 use crate::commands::host_paths::TO_FILE;
-use crate::operations::split;
+use admin::operations::split;
 use backup::Manifest;
 use backup::manifest::{Entry, Node};
 use backup::restore::{Checkpoint, Found, Losses, Restore, STAGING_PREFIX, Target, staging_name};

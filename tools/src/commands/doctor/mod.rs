@@ -15,9 +15,9 @@ mod smart;
 mod tree;
 
 use super::services;
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
 use admin::finding::{self, Finding, Verdict};
+use admin::mds_link::MdsLink;
 use shards::plural;
 use std::fmt;
 use std::path::PathBuf;

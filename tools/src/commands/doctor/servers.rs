@@ -2,7 +2,7 @@
 //! version does it have?
 
 use super::finding::Finding;
-use crate::mds_link::MdsLink;
+use admin::mds_link::MdsLink;
 use shards::{Buf, plural};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

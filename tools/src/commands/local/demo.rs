@@ -5,7 +5,7 @@ use crate::Outcome;
 use crate::commands::explain;
 use crate::commands::nbd::unix_uri;
 use crate::commands::volume::socket_path;
-use crate::operations::volumes;
+use admin::operations::volumes;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use sha2::{Digest, Sha256};

@@ -1,7 +1,7 @@
 //! Requests that also succeed if their result is there. The cluster changes after a command has read its roster: the master
 //! ends a drain by itself, and the last request of an interrupted command may still be on its way.
 
-use crate::mds_link::MdsLink;
+use admin::mds_link::MdsLink;
 use wire::ask::{self, Request};
 use wire::{CsId, MdsId};
 

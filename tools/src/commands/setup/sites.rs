@@ -4,7 +4,7 @@ use super::refusal::Refusal;
 use super::roster::Roster;
 use super::{Setup, chunk_server};
 use crate::Outcome;
-use crate::mds_link::MdsLink;
+use admin::mds_link::MdsLink;
 use mds::state::room_of;
 use shards::host::host_name;
 use shards::text::at;

@@ -2,8 +2,8 @@
 
 use super::selection::Selection;
 use super::{Existing, at, change};
-use crate::operations::snapshots::{self, Snapshot};
 use crate::{Context, Outcome, confirm, is_asking};
+use admin::operations::snapshots::{self, Snapshot};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;

@@ -2,8 +2,8 @@
 
 use super::export::TIMEOUT;
 use crate::commands::host_paths::TO_FILE;
-use crate::operations::split;
 use crate::{Context, Outcome, Paths, tables};
+use admin::operations::split;
 use clap::Args;
 use std::io::{BufReader, IsTerminal};
 use std::os::fd::AsFd;

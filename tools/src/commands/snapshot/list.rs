@@ -2,10 +2,10 @@
 
 use super::selection::Selection;
 use super::{at, reference, with_cluster};
-use crate::operations::listing;
-use crate::operations::snapshots::Snapshot;
 use crate::tables::{self, human, iso_time};
 use crate::{Context, Outcome, Paths};
+use admin::operations::listing;
+use admin::operations::snapshots::Snapshot;
 use serde::Serialize;
 use shards::plural;
 use wire::mds_api::{FileKind, ListedSnapshot};

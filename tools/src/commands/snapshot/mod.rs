@@ -7,8 +7,8 @@ mod list;
 pub(super) mod reference;
 mod selection;
 
-use crate::operations::snapshots;
 use crate::{Context, Outcome, Paths, confirm};
+use admin::operations::snapshots;
 use clap::{Args, Subcommand};
 use client::Cluster;
 use serde_json::{Value, json};

@@ -1,9 +1,9 @@
 //! Which snapshots `snapshot list` and `snapshot delete` mean: those of a path or a tree, by name or by pattern.
 
 use crate::Outcome;
-use crate::mds_link::MdsLink;
-use crate::operations::listing::join;
-use crate::operations::snapshots;
+use admin::mds_link::MdsLink;
+use admin::operations::listing::join;
+use admin::operations::snapshots;
 use regex::Regex;
 use wire::mds_api::{ListedSnapshot, SnapshotInfo, check_snapshot_name};
 

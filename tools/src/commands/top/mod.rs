@@ -8,10 +8,10 @@ mod model;
 mod screen;
 
 use crate::conf::Conf;
-use crate::mds_link::MdsLink;
-use crate::operations::listing::{self, Listing};
-use crate::poll::{News, Watch, pause_after};
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
+use admin::operations::listing::{self, Listing};
+use admin::poll::{News, Watch, pause_after};
 use crossterm::event::{Event as Input, KeyCode, KeyEventKind, KeyModifiers};
 use model::Model;
 use std::io::IsTerminal;

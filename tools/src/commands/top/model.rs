@@ -1,9 +1,9 @@
 //! What `top` shows and how keys change it: no terminal, clock or cluster inside.
 
 use crate::conf::Conf;
-use crate::operations::listing::Listing;
-use crate::poll::News;
 use crate::tables::{self, CsView, Grid};
+use admin::operations::listing::Listing;
+use admin::poll::News;
 use crossterm::event::KeyCode;
 use std::collections::{BTreeMap, VecDeque};
 use wire::mds_api::{ClusterStat, Event};

@@ -62,7 +62,7 @@ fn all_of_a_small_cluster_stands_on_the_smallest_terminal() {
 
 #[test]
 fn a_small_terminal_is_filled_with_the_tables_that_fit_and_tab_reaches_the_others() {
-    use crate::operations::listing::{Listing, Totals, Volume};
+    use admin::operations::listing::{Listing, Totals, Volume};
     let mut m = model(30);
     let volumes = vec![Volume { path: "/vms/a.raw".into(), health: "healthy", ..Volume::default() }];
     m.on_volumes(Ok(Listing { volumes, totals: Totals { volumes: 1, in_use: 1, ..Totals::default() } }));
@@ -251,7 +251,7 @@ fn the_busiest_files_are_shown_while_there_are_some() {
         per_s: FileCounts { writes: 4321, write_bytes: 17 << 20, ..FileCounts::default() },
         limits: Limits { operations: Rate { per_s: 5000, burst: 0 }, ..Limits::default() },
     };
-    m.on_news(crate::poll::News { files: vec![file], ..crate::sample::news(Ok(cluster(3)), Vec::new()) });
+    m.on_news(admin::poll::News { files: vec![file], ..crate::sample::news(Ok(cluster(3)), Vec::new()) });
     for key in ['a', 'f'] {
         m.on_key(KeyCode::Char(key));
         let lines = picture(&m, 100, 40);
@@ -268,7 +268,7 @@ fn the_header_tells_of_coded_chunks_while_there_are_some() {
     assert!(!has(&picture(&m, 120, 40), "Erasure coding"));
     let coding =
         Some(wire::coding::CodingStat { coded: 2, thawing: 1, saved_bytes: -2048, ..Default::default() });
-    m.on_news(crate::poll::News { coding, ..crate::sample::news(Ok(cluster(3)), Vec::new()) });
+    m.on_news(admin::poll::News { coding, ..crate::sample::news(Ok(cluster(3)), Vec::new()) });
     let lines = picture(&m, 120, 40);
     assert!(
         has(&lines, "Erasure coding: 2 chunks coded, 1 thawing;") && has(&lines, "2.0KB more than replicas")
@@ -277,7 +277,7 @@ fn the_header_tells_of_coded_chunks_while_there_are_some() {
 
 #[test]
 fn thousands_of_volumes_are_shown_with_the_busiest_first() {
-    use crate::operations::listing::{Listing, Totals, Volume};
+    use admin::operations::listing::{Listing, Totals, Volume};
     let volume = |n: u64| Volume {
         path: format!("/vms/{n}\x1b.raw"),
         health: "healthy",

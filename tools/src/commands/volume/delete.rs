@@ -1,11 +1,11 @@
 //! `volume delete`.
 
-use crate::mds_link::MdsLink;
-use crate::operations::deletion::Deletion;
-use crate::operations::listing::Volume;
-use crate::operations::snapshots::Snapshot;
-use crate::operations::volumes;
 use crate::{Context, Outcome, Paths, confirm, is_asking};
+use admin::mds_link::MdsLink;
+use admin::operations::deletion::Deletion;
+use admin::operations::listing::Volume;
+use admin::operations::snapshots::Snapshot;
+use admin::operations::volumes;
 use serde_json::json;
 use shards::{plural, plural_as};
 

@@ -84,7 +84,7 @@ fn connect(context: &Context, purpose: &str) -> Outcome<Site> {
 pub fn import(context: &Context, arguments: &Import) -> Outcome {
     let Import { source: location, follow, how, .. } = arguments;
     let path = &arguments.path;
-    crate::operations::split(path)?;
+    admin::operations::split(path)?;
     let path = &plain_path(path)?;
     if !how.compare_only {
         explain_at_termination(
@@ -108,7 +108,7 @@ pub fn import(context: &Context, arguments: &Import) -> Outcome {
         );
     }
     if arguments.parents {
-        crate::operations::create_parents(&mut context.link()?, path)?;
+        admin::operations::create_parents(&mut context.link()?, path)?;
     }
     let report = disk::import::import(&site, source, path, how.options())?;
     if report.size_bytes % VOLUME_SECTOR_BYTES != 0 {

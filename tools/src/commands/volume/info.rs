@@ -1,12 +1,12 @@
 //! `volume info`: all about one volume, on one screen.
 
 use crate::commands::explain::states;
-use crate::operations::details::{self, Attribute, Details};
-use crate::operations::listing::{Attachment, Volume};
-use crate::operations::snapshots::Snapshot;
 use crate::tables::{duration, human, iso_time};
 use crate::{Context, Outcome, page_of};
 use admin::audit::{self, Entry};
+use admin::operations::details::{self, Attribute, Details};
+use admin::operations::listing::{Attachment, Volume};
+use admin::operations::snapshots::Snapshot;
 use serde_json::json;
 use shards::plural;
 

@@ -13,10 +13,11 @@ pub(super) use attach::socket_path;
 pub(super) use libvirt::saved_guest_below;
 pub(super) use moves::forget_attachments;
 
-use crate::operations::listing::{self, Listing};
-use crate::operations::volumes::{self, VolumeSize};
 use crate::tables::{self, Mood};
-use crate::{Context, Outcome, Paths, operations};
+use crate::{Context, Outcome, Paths};
+use admin::operations;
+use admin::operations::listing::{self, Listing};
+use admin::operations::volumes::{self, VolumeSize};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::process::ExitCode;

@@ -3,9 +3,9 @@
 use super::attach::Daemon;
 use crate::commands::host::check_known;
 use crate::commands::vhost::user_id;
-use crate::mds_link::MdsLink;
-use crate::operations::{self, listing, volumes};
 use crate::{Context, Outcome, Paths};
+use admin::mds_link::MdsLink;
+use admin::operations::{self, listing, volumes};
 use clap::Args;
 use serde_json::json;
 use shards::plural;
@@ -141,7 +141,7 @@ pub fn take_over(context: &Context, daemon: &Daemon, top: &str, host: &str) -> O
     let file = link.resolve(top)?.file;
     check_known(&mut link, host)?;
     let recorded = volumes::records(&mut link, file, host)?;
-    let served = crate::attached::list(&mut link, file)?;
+    let served = admin::attached::list(&mut link, file)?;
     let mut takeover = Takeover { link, daemon, cluster: context.cluster()?, served };
     let mut lines = Vec::new();
     let mut taken = Vec::new();
@@ -196,7 +196,7 @@ pub fn forget_host(context: &Context, path: &str, host: &str) -> Outcome {
 
 /// Returns how many there were.
 pub fn forget_attachments(link: &mut MdsLink, file: FileId, host: &str) -> Outcome<usize> {
-    let served = crate::attached::list(link, file)?;
+    let served = admin::attached::list(link, file)?;
     let recorded = volumes::records(link, file, host)?.into_iter().find(|volume| volume.file == file);
     let mut lost = recorded.map(|volume| volume.records).unwrap_or_default();
     lost.retain(|record| {

@@ -1,7 +1,7 @@
 //! `volume usage`: the usage records, printed as they arrive, because a month has millions.
 
-use crate::operations::usage::{Period, Reader, csv, hour_text};
 use crate::{Context, Outcome, Paths};
+use admin::operations::usage::{Period, Reader, csv, hour_text};
 use clap::Args;
 use serde_json::json;
 use shards::output::printable;

@@ -4,8 +4,8 @@ mod saving;
 mod targets;
 mod time;
 
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use mds::copy_time::RateOrigin;
 use serde_json::json;
 use shards::output::one_line;

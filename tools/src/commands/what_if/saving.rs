@@ -1,8 +1,8 @@
 //! `what-if --encoding`: the master sums what the chunks would take, and a sample of their data tells how it compresses.
 
 use crate::commands::{encodings, properties};
-use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use serde_json::json;
 use shards::output::one_line;
 use shards::{input, plural};

@@ -2,7 +2,7 @@
 
 use super::Forecast;
 use crate::Outcome;
-use crate::mds_link::MdsLink;
+use admin::mds_link::MdsLink;
 use mds::copy_time::{DiskRates, RateOrigin};
 use std::collections::BTreeMap;
 use wire::CsId;

@@ -23,7 +23,8 @@ pub use hook::{Hook, hook};
 pub(crate) use saves::saved_guest_below;
 
 use super::attach::{MAX_SOCKET_BYTES, libvirt_xml, normalized};
-use crate::{Context, Outcome, Paths, operations};
+use crate::{Context, Outcome, Paths};
+use admin::operations;
 use clap::Args;
 use disks::Wanted;
 use places::Places;

@@ -4,9 +4,10 @@
 use super::super::moves::forget_attachments;
 use super::disks::{Wanted, Way, Written};
 use super::saves;
-use crate::mds_link::{BUSY_WAIT, MdsLink};
-use crate::operations::{self, volumes};
-use crate::{Outcome, attached};
+use crate::Outcome;
+use admin::attached;
+use admin::mds_link::{BUSY_WAIT, MdsLink};
+use admin::operations::{self, volumes};
 use std::time::{Duration, Instant};
 use wire::FileId;
 use wire::ask;
