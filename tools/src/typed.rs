@@ -1,4 +1,4 @@
-//! Turns settings and licenses as people type them into the one form that metadata servers of every release read alike.
+//! Turns settings and licenses as people type them into the one form that metadata servers read.
 
 use crate::Outcome;
 use shards::input::{self, DAY, Field, HOUR, MILLISECOND, SECOND, TextFile};

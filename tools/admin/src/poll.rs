@@ -10,7 +10,7 @@ use wire::mds_api::{ClusterStat, Event, Health, Outage, Overview, mds_to_try};
 use wire::usage::BusyFile;
 
 /// What the metadata service said, or why it could not be asked.
-pub struct News {
+pub struct PolledState {
     pub stat: crate::Result<Box<ClusterStat>>,
     pub health: Health,
     pub outage: Option<Outage>,
@@ -20,7 +20,7 @@ pub struct News {
     /// `None` if no chunk is coded.
     pub coding: Option<CodingStat>,
     pub cost: Option<SpaceCost>,
-    /// Only from [`Watch::look_at_files_too`].
+    /// Only from [`Watch::poll_with_files`].
     pub sites: Option<wire::mds_api::SitesStat>,
 }
 
@@ -41,11 +41,11 @@ impl Watch {
         Watch { configured: link.known().to_vec(), link, last_event: 0 }
     }
 
-    pub fn look(&mut self) -> News {
+    pub fn poll(&mut self) -> PolledState {
         let (mut stat, health) = match crate::health::ask_with_stat(&mut self.link) {
             Ok(asked) => asked,
             Err(why) => {
-                return News {
+                return PolledState {
                     health: crate::health::unanswered(&why),
                     stat: Err(why),
                     events: Vec::new(),
@@ -63,7 +63,7 @@ impl Watch {
         let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
         self.link.know(mds_to_try(&told, &self.configured));
         let coding = crate::coding::stat(&mut self.link);
-        News {
+        PolledState {
             stat: Ok(stat),
             health,
             outage,
@@ -76,15 +76,15 @@ impl Watch {
     }
 
     /// The same with the busiest files. There are none for a node that is no administrator.
-    pub fn look_at_files_too(&mut self) -> News {
-        let mut news = self.look();
-        news.sites = news.stat.as_ref().ok().and_then(|_| crate::sites::stat(&mut self.link));
-        if news.stat.is_ok()
+    pub fn poll_with_files(&mut self) -> PolledState {
+        let mut polled = self.poll();
+        polled.sites = polled.stat.as_ref().ok().and_then(|_| crate::sites::stat(&mut self.link));
+        if polled.stat.is_ok()
             && let Ok(files) = self.link.ask(ask::BusiestFiles)
         {
-            news.files = files;
+            polled.files = files;
         }
-        news
+        polled
     }
 
     pub fn replica_writes(&mut self) -> ReplicaWrites {

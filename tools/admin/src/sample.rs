@@ -68,9 +68,12 @@ pub fn health(stat: &ClusterStat) -> wire::mds_api::Health {
 }
 
 /// What a poll of a made-up cluster returns.
-pub fn news(stat: crate::Result<Box<ClusterStat>>, events: Vec<wire::mds_api::Event>) -> crate::poll::News {
+pub fn polled(
+    stat: crate::Result<Box<ClusterStat>>,
+    events: Vec<wire::mds_api::Event>,
+) -> crate::poll::PolledState {
     let health = stat.as_deref().map_or_else(|why| health::without_master(why.to_string()), health);
-    crate::poll::News {
+    crate::poll::PolledState {
         stat,
         health,
         outage: None,

@@ -17,7 +17,7 @@ use wire::coding::{Obstacle, Progress};
 use wire::mds_api::{FileAttr, FileKind};
 use wire::property::ENCODING;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Files that are asked about in one round.
 const FILES_AT_ONCE: usize = 64;
 /// What is still pending this long after the master has finished with a file is the work of a writer.
@@ -193,7 +193,7 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
     );
     let (mut least, mut advanced_at) = (all, Instant::now());
     while !open.is_empty() {
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_EVERY);
         let mut unfinished = 0;
         for subject in &mut open {
             let (file, term) = (subject.file, subject.progress.term);

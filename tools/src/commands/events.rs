@@ -8,7 +8,7 @@ use std::time::Duration;
 use wire::mds_api::{AuditQuery, Event, MAX_AUDIT_ENTRIES, Severity};
 
 /// How often `get-event -f` looks for news, and how long it waits after an error.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 const TRY_AGAIN: Duration = Duration::from_secs(3);
 /// These changes of files are shown among the events too, if they are among so many of the newest entries.
 const NOTABLE: [&str; 6] = ["delete", "delete-snapshot", "purge", "rollback", "set-attr", "set-attr-below"];
@@ -47,7 +47,7 @@ pub fn get_event(context: &Context, arguments: &Arguments) -> Outcome {
             }
             Ok(()) if arguments.follow => {
                 has_answered = true;
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(CHECK_EVERY);
             }
             shown => return Ok(shown?),
         }

@@ -17,10 +17,10 @@ use wire::ask;
 use wire::auth::Authority;
 
 /// How long to look for another cluster of the same name: long enough for DNS and multicast DNS that work.
-const LOOK_AROUND: Duration = Duration::from_secs(1);
+const SEARCH_WITHIN: Duration = Duration::from_secs(1);
 /// A removed metadata server ends within seconds, unless the others are busy or it was away.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// `HOST[:PORT]` of a running server.
 pub fn parse_addr(text: &str) -> Outcome<SocketAddr> {
@@ -111,10 +111,10 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
     let asked = context.clone();
     std::thread::spawn(move || answer.send(asked.mds()));
     // The search waits for each server of bs.list that is off.
-    let timeout = LOOK_AROUND * (1 + listed.len() as u32);
+    let timeout = SEARCH_WITHIN * (1 + listed.len() as u32);
     let known = answered.recv_timeout(timeout).ok().and_then(Result::ok).unwrap_or(listed);
     let runs =
-        |addr: &&SocketAddr| **addr != own && TcpStream::connect_timeout(addr, LOOK_AROUND / 4).is_ok();
+        |addr: &&SocketAddr| **addr != own && TcpStream::connect_timeout(addr, SEARCH_WITHIN / 4).is_ok();
     match known.iter().find(runs) {
         Some(addr) => Err(format!(
             "cluster '{cluster}' already exists: its metadata server {addr} responds. To add a metadata server to \
@@ -242,12 +242,12 @@ fn ends_within(limit: Duration, addr: SocketAddr) -> bool {
     let began = Instant::now();
     let bar = ProgressBar::new_spinner().with_message("waiting for its pstorage-mdsd to exit");
     let refuses = |e: std::io::Error| e.kind() == ErrorKind::ConnectionRefused;
-    while !TcpStream::connect_timeout(&addr, LOOK_EVERY).is_err_and(refuses) {
+    while !TcpStream::connect_timeout(&addr, CHECK_EVERY).is_err_and(refuses) {
         if began.elapsed() > limit {
             return false;
         }
         bar.tick();
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_EVERY);
     }
     true
 }

@@ -12,7 +12,7 @@ use wire::recovery::{RecoveryStat, change};
 
 /// How long running chunk servers get to find a new master and list their chunks, and how often to ask.
 const LISTED_WITHIN: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Each bit of [`change`], its word, and what that means.
 const CHANGES: [(u8, &str, &str); 6] = [
@@ -58,7 +58,7 @@ fn ask_when_listed(link: &mut MdsLink) -> Outcome<Option<RecoveryStat>> {
         if stat.as_ref().is_none_or(is_listed) || began.elapsed() >= LISTED_WITHIN {
             return Ok(stat);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_EVERY);
     }
 }
 

@@ -9,7 +9,7 @@ use wire::CsId;
 use wire::ask;
 use wire::mds_api::RemovalStat;
 
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const CHECK_EVERY: Duration = Duration::from_millis(300);
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -134,7 +134,7 @@ pub(super) fn wait(context: &Context, link: &mut MdsLink, cs: CsId) -> Outcome {
             print_line(&stat)?;
         }
         last = Some(stat);
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_EVERY);
     }
 }
 

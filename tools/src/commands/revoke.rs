@@ -8,7 +8,7 @@ use wire::ask;
 use wire::mds_api::FileKind;
 
 /// How often `revoke` looks whether the holders have stopped.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 pub fn revoke(context: &Context, path: &str, recursive: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
@@ -35,7 +35,7 @@ pub fn revoke(context: &Context, path: &str, recursive: bool, consent: crate::Co
     for (file, mut leases) in waiting {
         // Ask only about these leases: somebody else may have opened the file meanwhile.
         while !leases.is_empty() {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(CHECK_EVERY);
             leases = link.ask(ask::RevokeStat { file, leases })?;
         }
     }

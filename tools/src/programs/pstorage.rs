@@ -57,7 +57,7 @@ enum Local {
 
 /// How tables are shown. Defaults come from ETC/pstorage.conf.
 #[derive(Args)]
-struct Look {
+struct TableOptions {
     /// No host names.
     #[arg(short = 'n', long = "numeric-addrs")]
     numeric: bool,
@@ -72,7 +72,7 @@ struct Look {
     clnt_sort: Option<String>,
 }
 
-impl Look {
+impl TableOptions {
     /// The settings of the host, overridden by the options of this call.
     fn conf(self, context: &Context) -> Outcome<Conf> {
         let conf = Conf::read(&context.etc)?;
@@ -427,7 +427,7 @@ enum Command {
     /// Example: pstorage -c pcs1 stat -S free=inv
     Stat {
         #[command(flatten)]
-        look: Look,
+        tables: TableOptions,
         /// As XML.
         #[arg(short = 'X', long = "xml")]
         xml: bool,
@@ -445,7 +445,7 @@ enum Command {
     /// Example: pstorage -c pcs1 top -S free
     Top {
         #[command(flatten)]
-        look: Look,
+        tables: TableOptions,
         /// Refresh interval in milliseconds. [default: 1000]
         #[arg(short = 'T', long = "refresh-time", value_name = "MS", value_parser = shards::input::milliseconds(100..=3_600_000))]
         refresh_ms: Option<u64>,
@@ -880,9 +880,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::StatLicense => license::stat(context),
         Command::Discover { name: None, verbose } => discover::clusters(context, verbose),
         Command::Discover { name: Some(name), verbose } => discover::servers(context, &name, verbose),
-        Command::Stat { look, xml } => stat::stat(context, &look.conf(context)?, xml),
-        Command::Top { look, refresh_ms } => {
-            let conf = look.conf(context)?;
+        Command::Stat { tables, xml } => stat::stat(context, &tables.conf(context)?, xml),
+        Command::Top { tables, refresh_ms } => {
+            let conf = tables.conf(context)?;
             top::top(context, Conf { refresh_ms: refresh_ms.unwrap_or(conf.refresh_ms), ..conf })
         }
         Command::Dashboard(arguments) => dashboard::dashboard(context, &arguments),

@@ -5,7 +5,7 @@
 //! | [`stream`] | the records, and their bytes |
 //! | [`site`] | a cluster, whose files are named by their ids |
 //! | [`tree`] | the listing of a tree |
-//! | [`plan`], `relatives` | what differs between two trees, and which files are clones |
+//! | [`plan`], `related_clones` | what differs between two trees, and which files are clones |
 //! | `checksums` | whether files of two clusters have the same data |
 //! | [`send`] | a plan as records |
 //! | [`apply`], `writing` | records into a staging directory |
@@ -28,7 +28,7 @@ pub mod mirror;
 pub mod plan;
 pub mod policy;
 pub mod reencrypt;
-mod relatives;
+mod related_clones;
 pub mod send;
 pub mod site;
 pub mod staging;

@@ -4,7 +4,7 @@
 //! so no step depends on what an earlier one has left of the old tree, and steps can be repeated. Which file is cloned
 //! decides only how much is sent: the changed ranges are right for any two files.
 
-use super::relatives::{Relatives, age, closeness};
+use super::related_clones::{RelatedClones, age, closeness};
 use super::site::{Site, about};
 use super::stream::{Node, Record};
 use super::tree::{Contents, Entry, Tree, parent_of};
@@ -179,20 +179,20 @@ impl<'a> Planner<'a> {
         let mut files: Vec<&Entry> =
             self.new.entries().iter().filter(is_first_name).filter(|entry| !is_untouched(entry)).collect();
         files.sort_by_cached_key(|entry| age(chunks(entry)));
-        let mut relatives = Relatives::default();
+        let mut related_clones = RelatedClones::default();
         if self.purpose != Purpose::Diff && !files.is_empty() {
             let mut old: Vec<&Entry> = self.old.entries().iter().collect();
             old.sort_by_cached_key(|entry| age(chunks(entry)));
-            old.into_iter().for_each(|entry| relatives.add(Start::Base(entry), chunks(entry)));
+            old.into_iter().for_each(|entry| related_clones.add(Start::Base(entry), chunks(entry)));
         }
         let clones_made_files = matches!(self.purpose, Purpose::Mirror | Purpose::Stream);
         let mut steps = Vec::new();
         for file in files {
             let version = self.version_of(file);
-            let (start, changes) = self.best_start(file, version, &relatives);
+            let (start, changes) = self.best_start(file, version, &related_clones);
             match &changes {
                 Ok(changes) if changes.is_empty() && self.stays(file, start) => continue,
-                Ok(_) if clones_made_files => relatives.add(Start::Made(file), chunks(file)),
+                Ok(_) if clones_made_files => related_clones.add(Start::Made(file), chunks(file)),
                 Err(error)
                     if self.purpose != Purpose::Mirror
                         || matches!(error, ClientError::MdsUnreachable { .. }) =>
@@ -216,14 +216,14 @@ impl<'a> Planner<'a> {
         &self,
         file: &Entry,
         version: Option<&'a Entry>,
-        relatives: &Relatives<'a, Start<'a>>,
+        related_clones: &RelatedClones<'a, Start<'a>>,
     ) -> (Start<'a>, Result<Vec<Change>>) {
         let own = Start::of_version(version);
         let of_version = own.entry().map_or(0, |version| closeness(chunks(file), chunks(version)));
-        let nearer = relatives.nearest(chunks(file)).filter(|(start, closeness)| {
-            *closeness > of_version && start.entry().is_some_and(|relative| relative.has_data_key_of(file))
+        let nearer = related_clones.nearest(chunks(file)).filter(|(start, closeness)| {
+            *closeness > of_version && start.entry().is_some_and(|clone| clone.has_data_key_of(file))
         });
-        // A relative that can't be read must not keep this file back.
+        // A related clone that can't be read must not keep this file back.
         let other = nearer.and_then(|(start, _)| Some((start, changes(self.site, file, start).ok()?)));
         let Some((start, of_other)) = other else { return (own, changes(self.site, file, own)) };
         match (of_version > 0).then(|| changes(self.site, file, own)) {

@@ -79,7 +79,7 @@ struct Note {
     complete: Option<(u64, i64, i64)>,
 }
 
-fn stamp(found: &fs::Metadata) -> (u64, i64, i64) {
+fn size_and_mtime(found: &fs::Metadata) -> (u64, i64, i64) {
     (found.len(), found.mtime(), found.mtime_nsec())
 }
 
@@ -164,7 +164,8 @@ impl Target {
     }
 
     fn store_note(&self, header: &Header, complete: Option<&File>) -> Result<(), ToFileError> {
-        let complete = complete.map(File::metadata).transpose().map_err(at(&self.file))?.map(|m| stamp(&m));
+        let complete =
+            complete.map(File::metadata).transpose().map_err(at(&self.file))?.map(|m| size_and_mtime(&m));
         let (id, name) = (hex(&header.snapshot.id), header.snapshot.name.clone());
         let text = serde_json::json!(Note { version: NOTE_VERSION, id, name, complete }).to_string() + "\n";
         shards::ring::replace_file(&self.note, text.as_bytes()).map_err(at(&self.note))
@@ -213,7 +214,7 @@ impl Target {
             });
         }
         let check_unchanged =
-            || match Some(stamp(&self.file.metadata().map_err(at(&self.file))?)) == note.complete {
+            || match Some(size_and_mtime(&self.file.metadata().map_err(at(&self.file))?)) == note.complete {
                 true => Ok(()),
                 false => Err(ToFileError::Changed { file: self.file.clone() }),
             };

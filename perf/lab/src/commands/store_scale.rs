@@ -55,7 +55,7 @@ struct Planter {
 }
 
 impl Planter {
-    fn look(&mut self, io: &mut dyn Io) {
+    fn check(&mut self, io: &mut dyn Io) {
         let Some(store) = self.store.as_mut() else { return };
         let outcomes: Vec<Outcome> = store.outcomes().collect();
         for outcome in outcomes {
@@ -94,7 +94,7 @@ impl Node for Planter {
             }
             _ => {}
         }
-        self.look(io);
+        self.check(io);
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 pub struct RetryingDirectory {
     directory: Directory,
@@ -45,7 +45,7 @@ impl RetryingDirectory {
                     "waiting for {}, which is gone: mount it again",
                     self.directory.0.display()
                 ));
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(CHECK_EVERY);
             } else {
                 return Err(Error::Store { object: self.place_of(name), why: StoreError::Unmounted });
             }

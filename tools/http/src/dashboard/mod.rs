@@ -83,9 +83,9 @@ pub fn start(
     let watching = site.clone();
     std::thread::spawn(move || {
         loop {
-            let news = watch.look();
-            let is_needed = news.stat.is_ok() && watching.model().shows_servers();
-            watching.model().on_news(news, Moment::now());
+            let polled = watch.poll();
+            let is_needed = polled.stat.is_ok() && watching.model().shows_servers();
+            watching.model().on_news(polled, Moment::now());
             let replica_writes = if is_needed { watch.replica_writes() } else { Default::default() };
             watching.model().replica_writes = replica_writes;
             std::thread::sleep(refresh);

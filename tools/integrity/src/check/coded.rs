@@ -17,7 +17,7 @@ use wire::{BlockCrc, ChunkId, CsId, DataMeta, Epoch, Status};
 
 /// A chunk whose base or fragments change while it is checked is looked at again, at most so often.
 const TRIES: u32 = 5;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How long `--repair` waits for the rebuild of a base, and for the master to find a server for a lost fragment.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 const PLACED_WITHIN: Duration = Duration::from_secs(3);
@@ -232,6 +232,6 @@ fn rebuild(link: &mut MdsLink, coded: &CodedChunk, fragment: ChunkId, deadline: 
             }
             (Some(_), None) => link.ask(ask::VerifyFragment { fragment })?,
         }
-        std::thread::sleep(LOOK_EVERY.max(began.elapsed() / 4));
+        std::thread::sleep(CHECK_EVERY.max(began.elapsed() / 4));
     }
 }

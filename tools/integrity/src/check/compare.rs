@@ -44,7 +44,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Adds the window at block `first`, as it is `now` and was at the try before.
-    fn add(&mut self, first: u32, before: Option<&Look>, now: &Look) -> Result {
+    fn add(&mut self, first: u32, before: Option<&Comparison>, now: &Comparison) -> Result {
         self.lost_blocks += now.lost_blocks;
         if !now.damaged.is_empty() {
             self.what.get_or_insert_with(|| {
@@ -98,7 +98,7 @@ type Sums = Vec<(CsId, BlockCrc)>;
 
 /// Result of comparing some blocks of all replicas in sync, which are asked one after the other.
 #[derive(Default)]
-struct Look {
+struct Comparison {
     /// Replicas whose data does not match its own checksums.
     damaged: Vec<CsId>,
     /// Blocks that are not the same everywhere.
@@ -140,8 +140,8 @@ pub fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Result<Verdict> {
 }
 
 /// Asks for the checksums of some blocks, which all replicas read from their disks.
-fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Result<Look> {
-    let mut look = Look::default();
+fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Result<Comparison> {
+    let mut comparison = Comparison::default();
     let mut all: Vec<(CsId, Vec<BlockCrc>)> = Vec::new();
     for replica in map.grant.in_sync() {
         let answer = link.ask_shard(replica.addr, &map.checksums_request_in(*RUN, first..first + WINDOW))?;
@@ -151,7 +151,7 @@ fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Result<Look
                 .map_err(|reason| Error::Checksums { cs: replica.cs, reason })?,
         };
         let Some(mut sums) = sums else {
-            look.damaged.push(replica.cs);
+            comparison.damaged.push(replica.cs);
             continue;
         };
         sums.resize(WINDOW as usize, BlockCrc::HOLE);
@@ -164,16 +164,18 @@ fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Result<Look
                 .map(|meta| Version::told_by(&meta))
                 .filter(|v| *v != Version::default()),
         };
-        look.versions.extend(version.map(|version| (replica.cs, version)));
+        comparison.versions.extend(version.map(|version| (replica.cs, version)));
     }
     for at in wire::compare::differing_or_gone(&all) {
         if all.iter().any(|(_, sums)| sums[at] != all[0].1[at]) {
-            look.differing.insert(first + at as u32, all.iter().map(|(cs, sums)| (*cs, sums[at])).collect());
+            comparison
+                .differing
+                .insert(first + at as u32, all.iter().map(|(cs, sums)| (*cs, sums[at])).collect());
         } else {
-            look.lost_blocks += 1;
+            comparison.lost_blocks += 1;
         }
     }
-    Ok(look)
+    Ok(comparison)
 }
 
 #[cfg(test)]
@@ -182,13 +184,13 @@ mod tests {
     use wire::Sequence;
 
     /// Replicas with these checksums of block 9, and these versions (0: not told).
-    fn look_at(replicas: &[(u32, u64)]) -> Look {
+    fn look_at(replicas: &[(u32, u64)]) -> Comparison {
         let numbered = || (1..).map(CsId).zip(replicas.iter().copied());
         let version = |n| Version { last_sequence: Sequence(n), committed: Sequence(n) };
-        Look {
+        Comparison {
             differing: [(9, numbered().map(|(cs, (sum, _))| (cs, BlockCrc(sum))).collect())].into(),
             versions: numbered().filter(|(_, (_, n))| *n > 0).map(|(cs, (_, n))| (cs, version(n))).collect(),
-            ..Look::default()
+            ..Comparison::default()
         }
     }
 

@@ -34,7 +34,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 const PIECE_BLOCKS: u32 = 256;
 /// Leases of files that were just closed, and the default of `mds.lease.timeout`, end within this time.
 const OBSTACLES_END: Duration = Duration::from_secs(12);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// Of the copy of one chunk.
 const MAX_REPEATS: u32 = 5;
 
@@ -175,7 +175,7 @@ fn replace(
             return done;
         }
         if chunk.obstacle.is_some() && Instant::now() < waits_until {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(CHECK_EVERY);
             continue;
         }
         // Repair changes the replica set of such a chunk, which voids a copy that is under way.

@@ -50,7 +50,7 @@ struct Disk {
     device: Device,
 }
 
-pub fn look(tree: &Tree, services: &[Service], asked: &[PathBuf]) -> Vec<Finding> {
+pub fn check(tree: &Tree, services: &[Service], asked: &[PathBuf]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut by_device: BTreeMap<u64, Vec<Use>> = BTreeMap::new();
     for used in uses(services, asked) {

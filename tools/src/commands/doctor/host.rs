@@ -32,7 +32,7 @@ impl Trials {
 }
 
 /// Checks that do not depend on servers.
-pub fn look(tree: &Tree, trials: &Trials) -> Vec<Finding> {
+pub fn check(tree: &Tree, trials: &Trials) -> Vec<Finding> {
     let ring = match (io_uring(tree), &trials.ring) {
         // If the setting forbids it, that explains the failure.
         (by_setting, Err(why)) if by_setting.verdict != Verdict::Error => {
@@ -272,11 +272,11 @@ mod tests {
     #[test]
     fn a_good_machine_is_found_good_and_each_fault_is_found() {
         let m = healthy();
-        let found = look(&m.tree, &Trials { ring: Ok(()), fuse: Ok(()) });
+        let found = check(&m.tree, &Trials { ring: Ok(()), fuse: Ok(()) });
         assert_eq!(worst(&found), Verdict::Ok, "{found:?}");
         let denied =
             Trials { ring: Err("refused".into()), fuse: Err(std::io::ErrorKind::PermissionDenied.into()) };
-        let found = look(&m.tree, &denied);
+        let found = check(&m.tree, &denied);
         assert_eq!([found[1].verdict, found[4].verdict], [Verdict::Error, Verdict::Warning], "{found:?}");
         type Fault = (&'static str, &'static str, fn(&Tree) -> Finding, Verdict, &'static str);
         let faults: [Fault; 5] = [

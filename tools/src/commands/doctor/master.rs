@@ -8,7 +8,7 @@ use health::Code;
 use wire::Status;
 use wire::auth::Credentials;
 
-pub fn look(context: &Context) -> Vec<Finding> {
+pub fn check(context: &Context) -> Vec<Finding> {
     let failed = |code: Code, why: String| {
         let todo = "see 'A command finds no cluster' in docs/admin-guide/troubleshooting.md";
         vec![Finding::error("master", code.name(), why, todo)]

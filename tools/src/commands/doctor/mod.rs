@@ -59,7 +59,7 @@ pub fn diagnose(context: &Context, dirs: &[PathBuf]) -> Diagnosis {
     let mut parts =
         vec![Part { of: "host", name: shards::host::host_name(), findings: of_host(context, dirs) }];
     if let Some(name) = &context.cluster {
-        parts.push(Part { of: "cluster", name: name.clone(), findings: master::look(context) });
+        parts.push(Part { of: "cluster", name: name.clone(), findings: master::check(context) });
     }
     let verdicts = parts.iter().flat_map(|part| &part.findings).map(|finding| finding.verdict);
     Diagnosis { verdict: verdicts.max().unwrap_or(Verdict::Ok), parts }
@@ -93,9 +93,9 @@ impl fmt::Display for Diagnosis {
 
 fn of_host(context: &Context, dirs: &[PathBuf]) -> Vec<Finding> {
     let tree = Tree::of_this_host();
-    let mut findings = host::look(&tree, &host::Trials::run());
+    let mut findings = host::check(&tree, &host::Trials::run());
     findings.extend(host::keys(&context.etc));
-    findings.extend(mounts::look(&context.etc));
+    findings.extend(mounts::check(&context.etc));
     findings.extend(boot::mounts(&tree, &shards::host::mounts(), |mount| {
         mounts::belongs_to(mount, &context.etc)
     }));
@@ -111,9 +111,9 @@ fn of_host(context: &Context, dirs: &[PathBuf]) -> Vec<Finding> {
             );
             findings.extend(services.iter().flat_map(|service| host::service(&tree, service, &list)));
             findings.extend(services.iter().filter_map(|service| boot::enabled(&tree, service)));
-            findings.extend(sizing::look(&tree, context));
-            findings.extend(disks::look(&tree, &services, dirs));
-            findings.extend(network::look(&tree, &services));
+            findings.extend(sizing::check(&tree, context));
+            findings.extend(disks::check(&tree, &services, dirs));
+            findings.extend(network::check(&tree, &services));
         }
         Err(why) => {
             let todo = "correct that file, or delete it: make-cs and make-mds add new servers to it";

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// Longer than an election takes.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-pub fn look(etc: &Path) -> Vec<Finding> {
+pub fn check(etc: &Path) -> Vec<Finding> {
     let mounts = shards::host::mounts();
     // Of several mounts at one place, the last covers the others.
     let is_on_top =

@@ -13,7 +13,7 @@ const LEAST_SPEED_MBIT: i64 = 1000;
 /// More than one damaged packet in so many is reported.
 const PACKETS_FOR_AN_ERROR: u64 = 1_000_000;
 
-pub fn look(tree: &Tree, services: &[Service]) -> Vec<Finding> {
+pub fn check(tree: &Tree, services: &[Service]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let interfaces = match interfaces() {
         Ok(all) => all,

@@ -40,7 +40,7 @@ impl Server {
     }
 }
 
-pub fn look(tree: &Tree, context: &Context) -> Vec<Finding> {
+pub fn check(tree: &Tree, context: &Context) -> Vec<Finding> {
     let server = |(dir, control): (PathBuf, CsControl)| Server {
         is_flash: Device::below(&dir).rotational == Some(false),
         node: sysfs::numa_node(&sysfs::below(&dir)),

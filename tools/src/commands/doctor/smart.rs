@@ -70,9 +70,9 @@ mod tests {
     #[test]
     fn failing_and_unread_drives_are_named() {
         let machine = Machine::with(&[("sys/dev/block/8:0/diskseq", "3")]);
-        let look = || of_host(&machine.tree, [nix::sys::stat::makedev(8, 0); 2].into_iter());
-        let verdicts = || look().iter().map(|finding| finding.verdict).collect::<Vec<_>>();
-        assert_eq!(look()[0].todo, INSTALL);
+        let check = || of_host(&machine.tree, [nix::sys::stat::makedev(8, 0); 2].into_iter());
+        let verdicts = || check().iter().map(|finding| finding.verdict).collect::<Vec<_>>();
+        assert_eq!(check()[0].todo, INSTALL);
         let failing = r#"{"serial_number": "A1", "smart_status": {"passed": false}}"#;
         let sound = failing.replace("false", "true");
         for (output, verdict) in
@@ -84,7 +84,7 @@ mod tests {
         machine.set("run/pstorage-smart/megaraid-0-9.json", failing);
         machine.set("run/pstorage-smart/megaraid-0-9.json.new", "{");
         assert_eq!(verdicts(), [Verdict::Unknown, Verdict::Warning]);
-        assert!(look()[1].found.ends_with("(serial A1)"));
+        assert!(check()[1].found.ends_with("(serial A1)"));
     }
 
     #[test]

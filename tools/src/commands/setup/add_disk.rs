@@ -1,11 +1,11 @@
 //! `add-disk`: formats and mounts devices, and runs a chunk server on each.
 
 use super::disk::Disk;
+use super::membership::Membership;
 use super::network::NetworkCheck;
 use super::plan::{Kept, Plan, Planner};
 use super::refusal::{Refusal, unchanged};
 use super::retire::REPLACES_FILE;
-use super::roster::Roster;
 use super::sizing::Sizing;
 use super::{Common, Setup, chunk_server};
 use crate::commands::cores::ALL_CORES_FILE;
@@ -64,9 +64,9 @@ pub struct Options {
 
 pub fn add_disk(context: &Context, Arguments { devices, options }: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, None, &options.common)?;
-    let roster = &Roster::ask(setup)?;
-    let plan = plan(&Planner::new(setup, roster, options), devices).map_err(unchanged)?;
-    let added = run(setup, roster, &plan)?;
+    let membership = &Membership::ask(setup)?;
+    let plan = plan(&Planner::new(setup, membership, options), devices).map_err(unchanged)?;
+    let added = run(setup, membership, &plan)?;
     let mut lines: Vec<String> = added.iter().map(Added::sentence).collect();
     lines.extend(advice_on_hosts(setup, &*crate::commands::stat::ask(&setup.context)?));
     let sizing = Some(&plan.sizing).filter(|_| !plan.new.is_empty());
@@ -97,7 +97,7 @@ pub(super) fn advice_on_hosts(setup: &Setup, stat: &ClusterStat) -> Option<Strin
 }
 
 /// Carries a plan out.
-pub(super) fn run(setup: &Setup, roster: &Roster, plan: &Plan) -> Outcome<Vec<Added>> {
+pub(super) fn run(setup: &Setup, membership: &Membership, plan: &Plan) -> Outcome<Vec<Added>> {
     if plan.all_cores {
         let file = setup.context.etc.join(ALL_CORES_FILE);
         let what = format!("note in {} that this host runs no guests", file.display());
@@ -112,7 +112,7 @@ pub(super) fn run(setup: &Setup, roster: &Roster, plan: &Plan) -> Outcome<Vec<Ad
     let mut servers = Vec::new();
     for Kept { disk, cs, missing_ssd } in &plan.kept {
         disk.prepare(setup)?;
-        chunk_server::adopt(setup, roster, &disk.server_dir(), *cs, plan.ip)?;
+        chunk_server::adopt(setup, membership, &disk.server_dir(), *cs, plan.ip)?;
         servers.extend(missing_ssd.is_none().then(|| Added::new(disk, Some(*cs))));
     }
     plan.new.iter().try_for_each(|(disk, _)| disk.prepare(setup))?;

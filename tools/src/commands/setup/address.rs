@@ -1,8 +1,8 @@
 //! The address of this host, at which all others reach it.
 
 use super::member::LocalMds;
+use super::membership::Membership;
 use super::refusal::Refusal;
-use super::roster::Roster;
 use super::{Setup, chunk_server};
 use crate::Outcome;
 use crate::commands::make;
@@ -16,7 +16,7 @@ const PRIVATE_BRIDGES: [&str; 6] = ["virbr", "docker", "lxcbr", "lxdbr", "podman
 const FILE: &str = "address";
 
 /// For new servers: the one asked for, that of the others, the remembered one, or the one that leads to the cluster.
-pub fn for_servers(setup: &Setup, roster: &Roster, asked: Option<IpAddr>) -> Outcome<IpAddr> {
+pub fn for_servers(setup: &Setup, membership: &Membership, asked: Option<IpAddr>) -> Outcome<IpAddr> {
     if let Some(ip) = asked {
         return make::check_ip(ip).map(|()| ip);
     }
@@ -24,7 +24,7 @@ pub fn for_servers(setup: &Setup, roster: &Roster, asked: Option<IpAddr>) -> Out
     let of_mds = LocalMds::find(setup).ok().flatten().map(|mds| mds.control.addr.ip());
     let file = shards::input::TextFile::read_or_empty(&setup.context.cluster_dir()?.join(FILE))?;
     let remembered = file.value(shards::input::own_ip)?;
-    let members: Vec<_> = roster.stat.mds.iter().map(|mds| mds.addr).collect();
+    let members: Vec<_> = membership.stat.mds.iter().map(|mds| mds.addr).collect();
     let mut known = of_cs.chain(of_mds).chain(remembered).chain(client::setup::own_address(&members));
     Ok(known.find(|ip| make::check_ip(*ip).is_ok()).ok_or(Refusal::NoRoute)?)
 }

@@ -1,7 +1,7 @@
 //! The steps that create, start and restart a chunk server of this host.
 
+use super::membership::{Membership, is_this_host};
 use super::refusal::Refusal;
-use super::roster::{Roster, is_this_host};
 use super::{Setup, retire, ssd};
 use crate::Outcome;
 use crate::commands::configure::{self, Changes};
@@ -42,7 +42,7 @@ pub fn create(setup: &Setup, new: &NewCs) -> Outcome<Option<CsId>> {
         // An interrupted command may have left files under other names, whose space is needed.
         let nonce = new.nonce.expect("a repeated command must get the same number");
         let cs = make::ask_number(&mut setup.context.link()?, nonce)?;
-        if Roster::ask(setup)?.is_removed(cs) {
+        if Membership::ask(setup)?.is_removed(cs) {
             // An earlier attempt has failed, and given its number up.
             return make::make_cs_quietly(&setup.context, &NewCs { nonce: None, ..new.clone() });
         }
@@ -55,14 +55,14 @@ pub fn create(setup: &Setup, new: &NewCs) -> Outcome<Option<CsId>> {
 
 /// Makes a member whose disk is mounted a server of this host, which may have been installed anew or be another one.
 /// `ip` replaces an address that this host lacks.
-pub fn adopt(setup: &Setup, roster: &Roster, dir: &Path, cs: CsId, ip: IpAddr) -> Outcome {
+pub fn adopt(setup: &Setup, membership: &Membership, dir: &Path, cs: CsId, ip: IpAddr) -> Outcome {
     let Setup { context, steps, .. } = setup;
     steps.keep(&format!("create a chunk server in {}", dir.display()));
     if steps.is_dry_run() {
         return Ok(());
     }
     let control = engine::control::read(dir).map_err(|why| Refusal::Unreadable(cs, why))?;
-    if let Some(info) = roster.server(cs).ok().filter(|info| is_this_host(&info.host)) {
+    if let Some(info) = membership.server(cs).ok().filter(|info| is_this_host(&info.host)) {
         let file = context.etc.join("location");
         let is_new_system = !context.etc.join("host_id").exists();
         if is_new_system && control.location.is_none() && !info.location.is_empty() && !file.exists() {
@@ -139,10 +139,10 @@ pub struct LocalCs {
 }
 
 impl LocalCs {
-    pub fn find(setup: &Setup, roster: &Roster, cs: CsId) -> Outcome<LocalCs> {
-        let info = roster.server(cs)?.clone();
+    pub fn find(setup: &Setup, membership: &Membership, cs: CsId) -> Outcome<LocalCs> {
+        let info = membership.server(cs)?.clone();
         let is_it = |control: &CsControl| {
-            control.id == cs && roster.is_ours(&control.cluster, control.cluster_info())
+            control.id == cs && membership.is_ours(&control.cluster, control.cluster_info())
         };
         if let Some((dir, control)) = of_host(setup)?.into_iter().find(|(_, control)| is_it(control)) {
             let journal_dir = control.journal_dir.clone();
@@ -154,12 +154,12 @@ impl LocalCs {
         }
         let listed = services::noted(&setup.context)?;
         let has_successor = |dir: &PathBuf| {
-            let mut later = roster.members().filter(|other| other.cs > cs && is_this_host(&other.host));
-            later.any(|other| roster.data_dir(other.cs).as_ref() == Some(dir))
+            let mut later = membership.members().filter(|other| other.cs > cs && is_this_host(&other.host));
+            later.any(|other| membership.data_dir(other.cs).as_ref() == Some(dir))
         };
-        let dir = roster.data_dir(cs).filter(|dir| listed.contains(dir) && !has_successor(dir));
+        let dir = membership.data_dir(cs).filter(|dir| listed.contains(dir) && !has_successor(dir));
         let dir = dir.filter(|dir| shards::control::peek(dir).is_none());
-        Ok(LocalCs { info, dir, control: None, journal_dir: roster.journal_dir(cs) })
+        Ok(LocalCs { info, dir, control: None, journal_dir: membership.journal_dir(cs) })
     }
 
     pub fn ssds(&self) -> Vec<PathBuf> {

@@ -4,7 +4,7 @@
 //! UUID. And the file system is read, which also finds servers that were made by hand.
 
 use super::disk::Purpose;
-use super::roster::Roster;
+use super::membership::Membership;
 use super::ssd::Space;
 use engine::control::CsControl;
 use mds::control::MdsControl;
@@ -53,31 +53,33 @@ pub struct Contents {
 
 impl Contents {
     /// Writes nothing to the device.
-    pub fn of(device: &BlockDevice, roster: &Roster) -> Contents {
+    pub fn of(device: &BlockDevice, membership: &Membership) -> Contents {
         let read = |top: &Path| Contents {
-            held: search(top, roster),
+            held: search(top, membership),
             control: engine::control::read(&top.join("cs")).ok(),
             mount_point: None,
             space: Space::of(top).ok(),
         };
         let mut contents = with_file_system(device, read).unwrap_or_default();
-        contents.add_mount_points(device, roster);
+        contents.add_mount_points(device, membership);
         if contents.space.is_none() && contents.held.is_empty() {
-            contents.held.extend(possible_owners(device, roster).into_iter().map(Held::Perhaps));
+            contents.held.extend(possible_owners(device, membership).into_iter().map(Held::Perhaps));
         }
         for partition in device.partitions() {
-            contents.held.extend(Contents::of(partition, roster).held);
+            contents.held.extend(Contents::of(partition, membership).held);
         }
         contents
     }
 
     /// By the name alone: on its last host the device may have been mounted below another directory.
-    fn add_mount_points(&mut self, device: &BlockDevice, roster: &Roster) {
-        for cs in roster.members().map(|info| info.cs) {
+    fn add_mount_points(&mut self, device: &BlockDevice, membership: &Membership) {
+        for cs in membership.members().map(|info| info.cs) {
             for (dir, held) in
-                [(roster.data_dir(cs), Held::Data(cs)), (roster.journal_dir(cs), Held::Journal(cs))]
+                [(membership.data_dir(cs), Held::Data(cs)), (membership.journal_dir(cs), Held::Journal(cs))]
             {
-                if let Some(point) = dir.and_then(|dir| mount_point_in(&dir, device, &roster.stat.cluster)) {
+                if let Some(point) =
+                    dir.and_then(|dir| mount_point_in(&dir, device, &membership.stat.cluster))
+                {
                     self.held.insert(held);
                     self.mount_point = Some(point);
                 }
@@ -99,53 +101,55 @@ pub fn mount_point_in(dir: &Path, device: &BlockDevice, cluster: &str) -> Option
 }
 
 /// For a device that can't be read: a damaged file system of ours, or a part of LVM, RAID or LUKS that is not active.
-fn possible_owners(device: &BlockDevice, roster: &Roster) -> Vec<CsId> {
+fn possible_owners(device: &BlockDevice, membership: &Membership) -> Vec<CsId> {
     let is_layer = |kind: &str| ["LVM2_member", "linux_raid_member", "crypto_LUKS"].contains(&kind);
     let has_layer = device.signatures().iter().any(|found| is_layer(&found.kind));
     let disks = device.disks();
     let has_serial = |serial: &str| !serial.is_empty() && disks.iter().any(|disk| disk.serial == serial);
-    let may_own = |cs: &CsId| match roster.drives.get(cs) {
+    let may_own = |cs: &CsId| match membership.drives.get(cs) {
         Some(drives) => has_layer && drives.all().any(|drive| drive.serial.split(", ").any(has_serial)),
         None => Purpose::of(device).is_some(),
     };
-    roster.members().map(|info| info.cs).filter(|cs| !roster.is_active(*cs)).filter(may_own).collect()
+    membership.members().map(|info| info.cs).filter(|cs| !membership.is_active(*cs)).filter(may_own).collect()
 }
 
-fn search(top: &Path, roster: &Roster) -> BTreeSet<Held> {
+fn search(top: &Path, membership: &Membership) -> BTreeSet<Held> {
     let mut held = BTreeSet::new();
     let mut dirs = VecDeque::from([(top.to_path_buf(), 0)]);
     let mut entries_left = MAX_ENTRIES;
     while let Some((dir, depth)) = dirs.pop_front() {
-        held.extend(server_in(&dir, roster));
+        held.extend(server_in(&dir, membership));
         for entry in dir.read_dir().into_iter().flatten().flatten().take(entries_left) {
             entries_left -= 1;
             if depth < MAX_DEPTH && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 dirs.push_back((entry.path(), depth + 1));
             }
             // A running server has its journal open, so this one is in use, which is refused anyway, or left over.
-            let is_needed = |cs: &CsId| roster.members().any(|info| info.cs == *cs) && !roster.is_active(*cs);
-            let owner = owner_of_journal(&entry.file_name().to_string_lossy(), &roster.stat.cluster);
+            let is_needed =
+                |cs: &CsId| membership.members().any(|info| info.cs == *cs) && !membership.is_active(*cs);
+            let owner = owner_of_journal(&entry.file_name().to_string_lossy(), &membership.stat.cluster);
             // The master may not have noticed yet that the server has stopped.
-            let has_stopped = |cs: &CsId| roster.is_active(*cs) && is_stopped_here(*cs, roster);
+            let has_stopped = |cs: &CsId| membership.is_active(*cs) && is_stopped_here(*cs, membership);
             held.extend(owner.filter(|cs| is_needed(cs) || has_stopped(cs)).map(Held::Journal));
         }
     }
     held
 }
 
-fn is_stopped_here(cs: CsId, roster: &Roster) -> bool {
-    roster.server(cs).is_ok_and(|info| super::roster::is_this_host(&info.host))
-        && roster.data_dir(cs).is_none_or(|dir| crate::commands::services::pid_of(&dir).is_none())
+fn is_stopped_here(cs: CsId, membership: &Membership) -> bool {
+    membership.server(cs).is_ok_and(|info| super::membership::is_this_host(&info.host))
+        && membership.data_dir(cs).is_none_or(|dir| crate::commands::services::pid_of(&dir).is_none())
 }
 
-fn server_in(dir: &Path, roster: &Roster) -> Option<Held> {
+fn server_in(dir: &Path, membership: &Membership) -> Option<Held> {
     dir.join(shards::control::FILE).symlink_metadata().ok().filter(|found| found.is_file())?;
     if let Ok(cs) = engine::control::read(dir) {
-        return (roster.is_ours(&cs.cluster, cs.cluster_info()) && !roster.is_removed(cs.id))
+        return (membership.is_ours(&cs.cluster, cs.cluster_info()) && !membership.is_removed(cs.id))
             .then_some(Held::Data(cs.id));
     }
-    let mds = MdsControl::load(dir).ok().filter(|mds| roster.is_ours(&mds.cluster, mds.cluster_info()))?;
-    roster.stat.mds.iter().any(|info| info.mds == mds.id).then_some(Held::Metadata(mds.id))
+    let mds =
+        MdsControl::load(dir).ok().filter(|mds| membership.is_ours(&mds.cluster, mds.cluster_info()))?;
+    membership.stat.mds.iter().any(|info| info.mds == mds.id).then_some(Held::Metadata(mds.id))
 }
 
 fn owner_of_journal(name: &str, cluster: &str) -> Option<CsId> {

@@ -5,8 +5,8 @@
 
 use super::Setup;
 use super::contents::Contents;
+use super::membership::Membership;
 use super::refusal::Refusal;
-use super::roster::Roster;
 use super::ssd::{self, Space};
 use super::system::mounted_at;
 use crate::Outcome;
@@ -62,7 +62,7 @@ impl Purpose {
 pub struct Permission<'a> {
     pub wipe: bool,
     pub file_system: Option<FileSystem>,
-    pub roster: &'a Roster,
+    pub membership: &'a Membership,
 }
 
 /// A server that was removed, or one of another cluster, whose disk is formatted.
@@ -95,7 +95,7 @@ impl Disk {
         else {
             return Disk::examine_other(setup, device, purpose, may, &fstab);
         };
-        let contents = Contents::of(&device, may.roster);
+        let contents = Contents::of(&device, may.membership);
         let listed = fstab.iter().find(|entry| device.is_source_of(entry)).cloned();
         let mut entry = listed.clone().unwrap_or_else(|| entry_of(setup, &device, purpose, &uuid, &kind));
         // The control files of its servers have the path of an SSD.
@@ -149,7 +149,7 @@ impl Disk {
         if Purpose::of(&device).is_none() {
             device.check_unused(fstab)?;
         }
-        check_free(&device, &Contents::of(&device, may.roster))?;
+        check_free(&device, &Contents::of(&device, may.membership))?;
         device.check_unused(fstab)?;
         let contents = device.contents();
         if !contents.is_empty() && !may.wipe {
@@ -165,7 +165,7 @@ impl Disk {
         };
         let device = self.device.path.clone();
         let dir = self.server_dir();
-        let is_ours = may.roster.is_ours(&control.cluster, control.cluster_info());
+        let is_ours = may.membership.is_ours(&control.cluster, control.cluster_info());
         let is_listed = services::is_listed(&setup.context, &dir)?;
         let refusal = match (is_ours, may.wipe) {
             (false, _) if is_listed => Refusal::HoldsNeighbour(device, control.id, control.cluster.clone()),

@@ -1,4 +1,4 @@
-//! Requests that also succeed if their result is there. The cluster changes after a command has read its roster: the master
+//! Requests that also succeed if their result is there. The cluster changes after a command has read its membership: the master
 //! ends a drain by itself, and the last request of an interrupted command may still be on its way.
 
 use admin::mds_link::MdsLink;

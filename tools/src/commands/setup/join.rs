@@ -2,10 +2,10 @@
 
 use super::add_disk::Options;
 use super::member::{self, LocalMds, MountOptions, USUAL_MDS_COUNT};
+use super::membership::{self, Membership, own_rights};
 use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::rejoin::{self, Mark, Rejoin};
-use super::roster::{self, Roster, own_rights};
 use super::sites::{self, Layout, Room};
 use super::token::JoinToken;
 use super::{Common, Setup, address, chunk_server, idempotent, set_address};
@@ -263,31 +263,31 @@ fn start_servers(
     room: &Room,
     had_key: bool,
 ) -> Outcome<Started> {
-    let roster = &Roster::through(link)?;
+    let membership = &Membership::through(link)?;
     let asked = arguments.address.map(|addr| addr.ip());
-    let ip = address::for_servers(setup, roster, asked)?;
+    let ip = address::for_servers(setup, membership, asked)?;
     let options = Options { address: asked, network: arguments.network, ..Options::default() };
-    let rejoin = match roster.rights.has(Roles::CS) {
-        true => Rejoin::plan(setup, roster, &options, &arguments.device_dir)?,
+    let rejoin = match membership.rights.has(Roles::CS) {
+        true => Rejoin::plan(setup, membership, &options, &arguments.device_dir)?,
         false => None,
     };
     let cs = rejoin.as_ref().map_or(Vec::new(), Rejoin::found);
     let is_witness = arguments.witness || found.as_ref().is_some_and(|mds| mds.control.witness);
-    let layout = Layout::ask(link, roster)?;
+    let layout = Layout::ask(link, membership)?;
     // A host that the cluster knows gets its location back.
     let is_new = found.is_none() && cs.is_empty() && chunk_server::of_host(setup)?.is_empty();
     if let Some(layout) = layout.as_ref().filter(|_| is_new && !is_witness) {
         layout.check_room(room)?;
     }
     let plan = match found {
-        Some(mds) => plan_kept_mds(setup, roster, mds, ip)?,
-        None => plan_new_mds(setup, arguments, link, roster, ip, !cs.is_empty(), layout.as_ref())?,
+        Some(mds) => plan_kept_mds(setup, membership, mds, ip)?,
+        None => plan_new_mds(setup, arguments, link, membership, ip, !cs.is_empty(), layout.as_ref())?,
     };
     // The host may never get disks, so this is no reason to refuse it.
-    if roster.rights.has(Roles::CS)
+    if membership.rights.has(Roles::CS)
         && cs.is_empty()
         && !is_witness
-        && let Err(why) = arguments.network.for_chunk_servers(setup, roster, ip)
+        && let Err(why) = arguments.network.for_chunk_servers(setup, membership, ip)
     {
         shards::input::warn(&format!("chunk servers would not work here: {why}"));
     }
@@ -301,24 +301,25 @@ fn start_servers(
         Mark::Reinstalled.set(setup)?;
     }
     room.save(setup)?;
-    let mds_dir = run_mds_plan(setup, roster, plan, room, is_witness, had_key)?;
+    let mds_dir = run_mds_plan(setup, membership, plan, room, is_witness, had_key)?;
     if let Some(dir) = &mds_dir {
         member::await_vote(setup, dir)?;
         if !is_witness {
-            member::enable_backups(setup, roster.rights.is_admin())?;
+            member::enable_backups(setup, membership.rights.is_admin())?;
         }
     }
-    let mut lines = rejoin.map_or(Ok(Vec::new()), |rejoin| rejoin.run(setup, roster))?;
+    let mut lines = rejoin.map_or(Ok(Vec::new()), |rejoin| rejoin.run(setup, membership))?;
     lines.extend(rejoin::finish(setup)?);
     Ok(Started { mds_dir, cs, lines })
 }
 
-fn plan_kept_mds(setup: &Setup, roster: &Roster, mds: LocalMds, ip: IpAddr) -> Outcome<MdsPlan> {
+fn plan_kept_mds(setup: &Setup, membership: &Membership, mds: LocalMds, ip: IpAddr) -> Outcome<MdsPlan> {
     let addr = mds.control.addr;
     if make::check_ip(addr.ip()).is_err() {
-        return set_address::check_mds(setup, &mds, ip, Some(roster)).map(|()| MdsPlan::Move(mds, ip));
+        return set_address::check_mds(setup, &mds, ip, Some(membership)).map(|()| MdsPlan::Move(mds, ip));
     }
-    let is_half_moved = roster.stat.mds.iter().any(|info| info.mds == mds.control.id && info.addr != addr);
+    let is_half_moved =
+        membership.stat.mds.iter().any(|info| info.mds == mds.control.id && info.addr != addr);
     Ok(if is_half_moved { MdsPlan::Move(mds, addr.ip()) } else { MdsPlan::Keep(mds) })
 }
 
@@ -327,7 +328,7 @@ fn plan_new_mds(
     setup: &Setup,
     arguments: &Arguments,
     link: &mut MdsLink,
-    roster: &Roster,
+    membership: &Membership,
     ip: IpAddr,
     has_disks: bool,
     layout: Option<&Layout>,
@@ -335,19 +336,19 @@ fn plan_new_mds(
     if arguments.no_mds {
         return Ok(MdsPlan::Skip("--no-mds"));
     }
-    if !roster.rights.has(Roles::MDS) {
+    if !membership.rights.has(Roles::MDS) {
         return Ok(MdsPlan::Skip("that needs the role mds"));
     }
     let addr = arguments.address.unwrap_or(SocketAddr::new(ip, mds::control::DEFAULT_PORT));
     let mut had = Vec::new();
-    if has_disks && roster.rights.is_admin() {
-        let nodes = roster::nodes_of(link, &shards::host::host_name())?;
+    if has_disks && membership.rights.is_admin() {
+        let nodes = membership::nodes_of(link, &shards::host::host_name())?;
         // With more keys than the old and the new one, several hosts have this name.
         if nodes.iter().filter(|node| !node.taken_out).count() <= 2 {
-            had = roster::mds_on(link, &nodes)?;
+            had = membership::mds_on(link, &nodes)?;
         }
     }
-    let members = &roster.stat.mds;
+    let members = &membership.stat.mds;
     let lost = members
         .iter()
         .find(|mds| mds.voter && (mds.addr == addr || !mds.available && had.contains(&mds.mds)));
@@ -360,13 +361,13 @@ fn plan_new_mds(
     }
     let is_optional = !arguments.mds && !arguments.witness && !is_owed;
     if is_optional && layout.is_some() {
-        if Layout::place_for_mds(link, roster, &Room::plan(setup, arguments.room.as_deref())?, addr)?
+        if Layout::place_for_mds(link, membership, &Room::plan(setup, arguments.room.as_deref())?, addr)?
             .is_none()
         {
             return Ok(MdsPlan::Skip(ONE_IN_EACH_SITE));
         }
         make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
-        arguments.network.for_metadata_server(setup, roster, addr)?;
+        arguments.network.for_metadata_server(setup, membership, addr)?;
         return Ok(MdsPlan::CreateForSite(addr));
     }
     let max_count = is_optional.then_some(USUAL_MDS_COUNT);
@@ -379,19 +380,19 @@ fn plan_new_mds(
     }
     make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
     if let Some(lost) = lost {
-        if !roster.rights.is_admin() {
+        if !membership.rights.is_admin() {
             return Err(Refusal::NeedsAdmin("replacing the lost metadata server of this host").into());
         }
         // The server may only be on a disk that is not mounted.
         let is_of_cs =
-            |dir: &PathBuf| roster.drives.values().any(|drives| dir.as_os_str() == &*drives.data.dir);
+            |dir: &PathBuf| membership.drives.values().any(|drives| dir.as_os_str() == &*drives.data.dir);
         services::noted(&setup.context)?
             .iter()
             .filter(|dir| !is_of_cs(dir))
             .try_for_each(|dir| make::check_mounted(dir))?;
         idempotent::may_remove_mds(link, lost.mds)?;
     }
-    arguments.network.for_metadata_server(setup, roster, addr)?;
+    arguments.network.for_metadata_server(setup, membership, addr)?;
     Ok(MdsPlan::Create { addr, lost: lost.cloned(), max_count })
 }
 
@@ -404,7 +405,7 @@ fn keep_mds(setup: &Setup, mds: &LocalMds) -> Outcome {
 /// Returns the directory of the server. `is_started`: one that is kept has been started.
 fn run_mds_plan(
     setup: &Setup,
-    roster: &Roster,
+    membership: &Membership,
     plan: MdsPlan,
     room: &Room,
     is_witness: bool,
@@ -421,11 +422,11 @@ fn run_mds_plan(
         MdsPlan::Move(mds, ip) => set_address::move_mds(setup, &mds, ip).map(|()| mds.dir)?,
         MdsPlan::CreateForSite(addr) => loop {
             let mut link = setup.context.link()?;
-            let roster = &Roster::through(&mut link)?;
-            let Some(max_count) = Layout::place_for_mds(&mut link, roster, room, addr)? else {
+            let membership = &Membership::through(&mut link)?;
+            let Some(max_count) = Layout::place_for_mds(&mut link, membership, room, addr)? else {
                 return skip(ONE_IN_EACH_SITE);
             };
-            if let Some(dir) = member::add_mds(setup, roster, addr, Some(max_count), false)? {
+            if let Some(dir) = member::add_mds(setup, membership, addr, Some(max_count), false)? {
                 member::start_mds(setup, &dir)?;
                 break dir;
             }
@@ -435,12 +436,12 @@ fn run_mds_plan(
                 Mark::LostMds.set(setup)?;
                 member::remove_mds(
                     setup,
-                    roster,
+                    membership,
                     &lost,
                     &format!("remove MDS#{}, whose directory is lost", lost.mds),
                 )?;
             }
-            let Some(dir) = member::add_mds(setup, roster, addr, max_count, is_witness)? else {
+            let Some(dir) = member::add_mds(setup, membership, addr, max_count, is_witness)? else {
                 return skip(ENOUGH);
             };
             member::start_mds(setup, &dir)?;

@@ -1,8 +1,8 @@
 //! `host remove` on the removed host itself: its units and mounts go, so that it boots without the cluster. No data is deleted.
 
 use super::disk::Purpose;
+use super::membership::{Membership, is_this_host};
 use super::refusal::{Refusal, unchanged};
-use super::roster::{Roster, is_this_host};
 use super::{Setup, member, retire};
 use crate::Outcome;
 use crate::commands::services;
@@ -62,10 +62,10 @@ fn check_removed(setup: &Setup, host: &str) -> Outcome {
         Err(why) => return Err(why.into()),
         Ok(_) if link.node().is_some() => true,
         Ok(_) => {
-            let roster = Roster::through(&mut link)?;
+            let membership = Membership::through(&mut link)?;
             let own = member::LocalMds::find(setup)?.map(|mds| mds.control.id);
-            roster.members().any(|info| is_this_host(&info.host))
-                || roster.stat.mds.iter().any(|info| Some(info.mds) == own)
+            membership.members().any(|info| is_this_host(&info.host))
+                || membership.stat.mds.iter().any(|info| Some(info.mds) == own)
         }
     };
     if is_member { Err(Refusal::OwnHost(host.into()).into()) } else { Ok(()) }

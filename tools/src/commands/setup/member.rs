@@ -1,7 +1,7 @@
 //! The steps for a host as a whole: its metadata server, backup timer, mount, disk daemon and key.
 
+use super::membership::Membership;
 use super::refusal::Refusal;
-use super::roster::Roster;
 use super::system::{daemon, mounted_at};
 use super::{Setup, idempotent};
 use crate::Outcome;
@@ -88,14 +88,14 @@ pub fn start_mds(setup: &Setup, dir: &Path) -> Outcome {
 /// Creates a metadata server, and returns its directory. `None`: the cluster has `max_count` servers without it.
 pub fn add_mds(
     setup: &Setup,
-    roster: &Roster,
+    membership: &Membership,
     addr: SocketAddr,
     max_count: Option<usize>,
     is_witness: bool,
 ) -> Outcome<Option<PathBuf>> {
     // An interrupted command may have announced a server, and not created it.
-    if let Some(unborn) = roster.stat.mds.iter().find(|mds| mds.addr == addr && !mds.voter) {
-        remove_mds(setup, roster, unborn, &format!("remove MDS#{}, which has never joined", unborn.mds))?;
+    if let Some(unborn) = membership.stat.mds.iter().find(|mds| mds.addr == addr && !mds.voter) {
+        remove_mds(setup, membership, unborn, &format!("remove MDS#{}, which has never joined", unborn.mds))?;
     }
     let dir = LocalMds::usual_dir(setup);
     let mut is_surplus = false;
@@ -108,10 +108,10 @@ pub fn add_mds(
     if is_surplus { Ok(None) } else { created.map(|_| Some(dir)) }
 }
 
-pub fn remove_mds(setup: &Setup, roster: &Roster, mds: &MdsInfo, what: &str) -> Outcome {
+pub fn remove_mds(setup: &Setup, membership: &Membership, mds: &MdsInfo, what: &str) -> Outcome {
     let context = &setup.context;
     let others: Vec<SocketAddr> =
-        roster.stat.mds.iter().map(|other| other.addr).filter(|addr| *addr != mds.addr).collect();
+        membership.stat.mds.iter().map(|other| other.addr).filter(|addr| *addr != mds.addr).collect();
     let remove = || {
         context.add_to_bs_list(&others)?;
         idempotent::remove_mds(&mut context.link()?, mds.mds)?;

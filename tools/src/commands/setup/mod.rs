@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `init`, `join`, `rejoin`, `set_address`, `remove_host`, `leave` | the commands for hosts |
 //! | `add_disk`, `replace_disk`, `remove_disk`, `replace_ssd` | the commands for disks |
-//! | `roster`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
+//! | `membership`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
 //! | `plan`, `disk`, `ssd`, `sizing`, `refusal` | planning: what becomes of each device, or why not |
 //! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
 //! | `sites` | the rooms, the policy and the metadata servers of a cluster with two sites |
@@ -26,6 +26,7 @@ pub mod init;
 pub mod join;
 mod leave;
 mod member;
+mod membership;
 mod network;
 mod plan;
 mod refusal;
@@ -37,7 +38,6 @@ pub mod replace_disk;
 pub mod replace_ssd;
 mod restarts;
 mod retire;
-mod roster;
 pub mod set_address;
 mod sites;
 mod sizing;

@@ -1,8 +1,8 @@
 //! Has another host connect to the ports that a server will use, before that server is made.
 
 use super::Setup;
+use super::membership::Membership;
 use super::refusal::Refusal;
-use super::roster::Roster;
 use crate::Outcome;
 use crate::commands::make;
 use engine::ports::PORTS;
@@ -25,18 +25,18 @@ pub struct NetworkCheck {
 
 impl NetworkCheck {
     /// A shard may take any port of the range, so both ends are tested.
-    pub fn for_chunk_servers(self, setup: &Setup, roster: &Roster, ip: IpAddr) -> Outcome {
+    pub fn for_chunk_servers(self, setup: &Setup, membership: &Membership, ip: IpAddr) -> Outcome {
         let listen = |port| TcpListener::bind((ip, port)).ok();
         let ends = [{ PORTS }.find_map(listen), PORTS.rev().find_map(listen)];
-        self.connect_back(setup, roster, ends, &format!("{} to {}", PORTS.start, PORTS.end - 1))
+        self.connect_back(setup, membership, ends, &format!("{} to {}", PORTS.start, PORTS.end - 1))
     }
 
-    pub fn for_metadata_server(self, setup: &Setup, roster: &Roster, addr: SocketAddr) -> Outcome {
+    pub fn for_metadata_server(self, setup: &Setup, membership: &Membership, addr: SocketAddr) -> Outcome {
         let ports = |addr: SocketAddr| format!("{} and {}", addr.port(), addr.port() + 1);
         let own = [addr, mds::control::raft_addr_of(addr)?].map(|addr| TcpListener::bind(addr).ok());
-        self.connect_back(setup, roster, own, &ports(addr))?;
+        self.connect_back(setup, membership, own, &ports(addr))?;
         // Nobody could test the second port of the first host when that was set up.
-        for other in self.witnesses(roster) {
+        for other in self.witnesses(membership) {
             let to = mds::control::raft_addr_of(other)?;
             let is_open = |addr| TcpStream::connect_timeout(addr, CONNECT_WITHIN).is_ok();
             if !is_open(&to) && is_open(&other) {
@@ -47,15 +47,15 @@ impl NetworkCheck {
     }
 
     /// The running metadata servers of other hosts.
-    fn witnesses(self, roster: &Roster) -> impl Iterator<Item = SocketAddr> {
-        let running = roster.stat.mds.iter().filter(move |mds| mds.available && !self.no_network_check);
+    fn witnesses(self, membership: &Membership) -> impl Iterator<Item = SocketAddr> {
+        let running = membership.stat.mds.iter().filter(move |mds| mds.available && !self.no_network_check);
         running.map(|mds| mds.addr).filter(|addr| make::check_ip(addr.ip()).is_err())
     }
 
     fn connect_back(
         self,
         setup: &Setup,
-        roster: &Roster,
+        membership: &Membership,
         listeners: [Option<TcpListener>; 2],
         ports: &str,
     ) -> Outcome {
@@ -70,7 +70,7 @@ impl NetworkCheck {
                 let reply = link.ask_shard(*witness, &frame).ok();
                 reply.is_some_and(|reply| matches!(wire::decode!(MdsReply, &reply.meta), Ok(MdsReply::Done)))
             };
-            let Some(witness) = self.witnesses(roster).find(agrees) else { return Ok(()) };
+            let Some(witness) = self.witnesses(membership).find(agrees) else { return Ok(()) };
             let blocked = |_| Refusal::Blocked { from: witness.ip().to_string(), to, ports: ports.into() };
             wait_for(CONNECT_WITHIN, || listener.accept().map_err(blocked))?;
         }

@@ -2,8 +2,8 @@
 
 use super::add_disk::Options;
 use super::disk::{Disk, Permission, Purpose};
+use super::membership::{Membership, is_this_host};
 use super::refusal::Refusal;
-use super::roster::{Roster, is_this_host};
 use super::sizing::Sizing;
 use super::ssd::{self, Space, Ssd};
 use super::{Setup, address, chunk_server};
@@ -59,19 +59,19 @@ pub struct Predecessor {
 
 pub struct Planner<'a> {
     pub setup: &'a Setup,
-    pub roster: &'a Roster,
+    pub membership: &'a Membership,
     pub options: &'a Options,
     /// Where the SSDs of kept servers are looked for.
     pub device_dir: &'a Path,
 }
 
 impl<'a> Planner<'a> {
-    pub fn new(setup: &'a Setup, roster: &'a Roster, options: &'a Options) -> Planner<'a> {
-        Planner { setup, roster, options, device_dir: Path::new(device::DIR) }
+    pub fn new(setup: &'a Setup, membership: &'a Membership, options: &'a Options) -> Planner<'a> {
+        Planner { setup, membership, options, device_dir: Path::new(device::DIR) }
     }
 
     fn permission(&self) -> Permission<'_> {
-        Permission { wipe: self.options.wipe, file_system: self.options.fs, roster: self.roster }
+        Permission { wipe: self.options.wipe, file_system: self.options.fs, membership: self.membership }
     }
 
     pub fn examine(&self, device: BlockDevice) -> Outcome<Disk> {
@@ -79,8 +79,8 @@ impl<'a> Planner<'a> {
     }
 
     pub fn plan(&self, disks: Vec<Disk>, predecessor: Option<&Predecessor>) -> Outcome<Plan> {
-        let Planner { setup, roster, options, .. } = *self;
-        if !roster.rights.has(Roles::CS) {
+        let Planner { setup, membership, options, .. } = *self;
+        if !membership.rights.has(Roles::CS) {
             return Err(Refusal::NeedsCsRole.into());
         }
         let inherited = predecessor.and_then(|old| old.journal_dir.as_deref());
@@ -90,7 +90,7 @@ impl<'a> Planner<'a> {
         // Beside hard disks, SSDs keep their journals. Without any, --journal can only be meant for them.
         let has_hard_disks = disks.iter().any(Disk::may_rotate);
         let uses_ssd = |disk: &Disk| ssd.is_some() && (disk.may_rotate() || !has_hard_disks);
-        let ip = address::for_servers(setup, roster, options.address)?;
+        let ip = address::for_servers(setup, membership, options.address)?;
         let mut kept = Vec::new();
         let mut found_ssds = Vec::new();
         let mut empty = Vec::new();
@@ -135,7 +135,7 @@ impl<'a> Planner<'a> {
             new.push((disk, server));
         }
         if !new.is_empty() || kept.iter().any(|kept| !kept.disk.is_mounted()) {
-            options.network.for_chunk_servers(setup, roster, ip)?;
+            options.network.for_chunk_servers(setup, membership, ip)?;
         }
         let replaces = predecessor.map(|old| old.cs);
         let sizing = Sizing::of(&setup.context, &host, &staying, &new, replaced);
@@ -145,15 +145,15 @@ impl<'a> Planner<'a> {
     fn journal_dir(&self, disk: &Disk, cs: CsId) -> Option<PathBuf> {
         match &disk.contents.control {
             Some(control) => control.journal_dir.clone(),
-            None => self.roster.journal_dir(cs),
+            None => self.membership.journal_dir(cs),
         }
     }
 
     /// Refuses the options that an existing server does not meet.
     fn compare(&self, disk: &Disk, cs: CsId, ssd: Option<&Ssd>) -> Result<(), Refusal> {
         let device = &disk.device.path;
-        if let Ok(info) = self.roster.server(cs)
-            && self.roster.is_active(cs)
+        if let Ok(info) = self.membership.server(cs)
+            && self.membership.is_active(cs)
             && !is_this_host(&info.host)
             && !disk.is_mounted()
         {
@@ -264,13 +264,15 @@ impl<'a> Planner<'a> {
             predecessor.filter(|old| old.leaves_first && !leaving.contains(&old.cs)).map(|old| old.cs),
         );
         // A command that was interrupted before it wrote the control file has left the files of a server that never ran.
-        let unborn = self.roster.members().filter(|info| is_this_host(&info.host));
+        let unborn = self.membership.members().filter(|info| is_this_host(&info.host));
         let listed = services::of_host(&self.setup.context)?;
         let is_listed =
             |cs: &CsId| listed.iter().any(|server| server.service == "cs" && server.id == u64::from(cs.0));
         if disks.iter().any(Disk::is_mounted) {
             leaving.extend(
-                unborn.map(|info| info.cs).filter(|cs| !is_listed(cs) && self.roster.data_dir(*cs).is_none()),
+                unborn
+                    .map(|info| info.cs)
+                    .filter(|cs| !is_listed(cs) && self.membership.data_dir(*cs).is_none()),
             );
         }
         Ok(leaving)
@@ -279,18 +281,19 @@ impl<'a> Planner<'a> {
     /// A server that is replaced with its journal on another SSD leaves shares there for the other servers of its old one.
     /// `None`: the SSD needs no more slots than it has.
     fn slots_for_successors(&self, ssd: &Ssd, old: &Predecessor, leaving: &[CsId]) -> Outcome<Option<u16>> {
-        let Planner { setup, roster, .. } = *self;
+        let Planner { setup, membership, .. } = *self;
         let Some(old_dir) = old.old_journal_dir.as_ref().filter(|dir| !ssd.contains(dir)) else {
             return Ok(None);
         };
         let local = chunk_server::of_host(setup)?;
         let journal_dir = |cs: CsId| match local.iter().find(|(_, control)| control.id == cs) {
             Some((_, control)) => control.journal_dir.clone(),
-            None => roster.journal_dir(cs),
+            None => membership.journal_dir(cs),
         };
         // Servers that were made by hand may each have a directory of their own on it.
         let drive = |cs: CsId| {
-            let drive = roster.drives.get(&cs)?.journal.as_ref().filter(|drive| !drive.device.is_empty())?;
+            let drive =
+                membership.drives.get(&cs)?.journal.as_ref().filter(|drive| !drive.device.is_empty())?;
             Some((&drive.device, &drive.serial))
         };
         let is_on_old_drive = |cs: CsId| drive(cs).is_some() && drive(cs) == drive(old.cs);
@@ -298,7 +301,7 @@ impl<'a> Planner<'a> {
             journal_dir(*cs)
                 .is_some_and(|dir| !ssd.contains(&dir) && (dir == *old_dir || is_on_old_drive(*cs)))
         };
-        let others = roster.members().filter(|info| info.cs != old.cs && is_this_host(&info.host));
+        let others = membership.members().filter(|info| info.cs != old.cs && is_this_host(&info.host));
         let coming = 1 + others.map(|info| info.cs).filter(follows).count();
         let shared = ssd.share(setup, None, leaving)?;
         let is_unused = shared.served == 0 && shared.free_slots == 0;

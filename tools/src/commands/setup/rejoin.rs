@@ -2,8 +2,8 @@
 
 use super::add_disk::{self, Options};
 use super::contents::mount_point_in;
+use super::membership::{self, Membership, is_this_host};
 use super::plan::{Plan, Planner};
-use super::roster::{self, Roster, is_this_host};
 use super::{Setup, chunk_server, member};
 use crate::Outcome;
 use crate::commands::{make, services};
@@ -65,7 +65,7 @@ impl Rejoin {
     /// `None` if the cluster misses no server of a host of this name. Changes nothing, and plans no formatting.
     pub fn plan(
         setup: &Setup,
-        roster: &Roster,
+        membership: &Membership,
         options: &Options,
         device_dir: &Path,
     ) -> Outcome<Option<Rejoin>> {
@@ -73,13 +73,13 @@ impl Rejoin {
             info.status == CsStatus::Active
                 && info.shard_addrs.iter().any(|addr| make::check_ip(addr.ip()).is_err())
         };
-        let own = roster.members().filter(|info| is_this_host(&info.host) && !runs_elsewhere(info));
-        let own = own.filter_map(|info| Some((roster.data_dir(info.cs)?, info.cs)));
+        let own = membership.members().filter(|info| is_this_host(&info.host) && !runs_elsewhere(info));
+        let own = own.filter_map(|info| Some((membership.data_dir(info.cs)?, info.cs)));
         let stopped: Vec<(PathBuf, CsId)> = own.filter(|(dir, _)| services::pid_of(dir).is_none()).collect();
         if stopped.is_empty() {
             return Ok(None);
         }
-        let planner = Planner { setup, roster, options, device_dir };
+        let planner = Planner { setup, membership, options, device_dir };
         let fstab = setup.system.fstab.entries()?;
         let mut devices: Vec<_> = device::all_in(device_dir).collect();
         let mut disks = Vec::new();
@@ -87,8 +87,9 @@ impl Rejoin {
         let mut missing = Vec::new();
         for (dir, cs) in stopped {
             let control = engine::control::read(&dir).ok();
-            let is_there = control
-                .is_some_and(|found| found.id == cs && roster.is_ours(&found.cluster, found.cluster_info()));
+            let is_there = control.is_some_and(|found| {
+                found.id == cs && membership.is_ours(&found.cluster, found.cluster_info())
+            });
             if is_there
                 && !services::is_listed(&setup.context, &dir)?
                 && !fstab.iter().any(|entry| dir.starts_with(&entry.dir))
@@ -116,11 +117,11 @@ impl Rejoin {
     }
 
     /// Returns lines for the administrator.
-    pub fn run(&self, setup: &Setup, roster: &Roster) -> Outcome<Vec<String>> {
+    pub fn run(&self, setup: &Setup, membership: &Membership) -> Outcome<Vec<String>> {
         let mut lines: Vec<String> =
-            add_disk::run(setup, roster, &self.disks)?.iter().map(add_disk::Added::sentence).collect();
+            add_disk::run(setup, membership, &self.disks)?.iter().map(add_disk::Added::sentence).collect();
         for (dir, cs) in &self.dirs {
-            chunk_server::adopt(setup, roster, dir, *cs, self.disks.ip)?;
+            chunk_server::adopt(setup, membership, dir, *cs, self.disks.ip)?;
             chunk_server::start(setup, dir, Some(*cs))?;
         }
         let without_ssd: Vec<CsId> =
@@ -149,18 +150,18 @@ pub fn finish(setup: &Setup) -> Outcome<Vec<String>> {
     let host = shards::host::host_name();
     // An interrupted command may have started them a moment ago.
     for (dir, control) in chunk_server::of_host(setup)? {
-        if services::pid_of(&dir).is_some() && !Roster::ask(setup)?.is_active(control.id) {
+        if services::pid_of(&dir).is_some() && !Membership::ask(setup)?.is_active(control.id) {
             chunk_server::start(setup, &dir, Some(control.id))?;
         }
     }
     let link = &mut setup.context.link()?;
-    let roster = Roster::through(link)?;
+    let membership = Membership::through(link)?;
     let mut others = Vec::new();
-    if roster.rights.is_admin() {
-        if roster.members().all(|info| !is_this_host(&info.host) || info.status == CsStatus::Active) {
+    if membership.rights.is_admin() {
+        if membership.members().all(|info| !is_this_host(&info.host) || info.status == CsStatus::Active) {
             member::end_maintenance(setup, &host)?;
         }
-        others = roster::nodes_of(link, &host)?;
+        others = membership::nodes_of(link, &host)?;
         others.retain(|node| !node.taken_out && Some(node.node) < link.node());
     }
     // With several such keys, or one in use, another host may have this name too.

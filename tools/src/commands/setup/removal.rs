@@ -1,7 +1,7 @@
 //! Removes several chunk servers from the cluster: those that run are drained, and those that are down are dropped.
 
+use super::membership::Membership;
 use super::refusal::Refusal;
-use super::roster::Roster;
 use super::{Setup, idempotent};
 use crate::commands::remove;
 use crate::{Context, Outcome};
@@ -31,15 +31,15 @@ impl Removal {
     }
 
     /// Changes nothing. `force`: running servers are dropped if the others can't take their replicas.
-    pub fn checked(mut self, setup: &Setup, roster: &Roster, force: bool) -> Outcome<Removal> {
-        if !roster.rights.is_admin() && self.to_drop.len() + self.to_drain.len() > 0 {
+    pub fn checked(mut self, setup: &Setup, membership: &Membership, force: bool) -> Outcome<Removal> {
+        if !membership.rights.is_admin() && self.to_drop.len() + self.to_drain.len() > 0 {
             return Err(Refusal::NeedsAdmin("removing a chunk server").into());
         }
         let mut link = setup.context.link()?;
         let mut ask = |servers: &[CsInfo], force| -> Outcome {
             servers.iter().try_for_each(|info| Ok(idempotent::may_remove_cs(&mut link, info.cs, force)?))
         };
-        match ask(&self.to_drain, false).and_then(|()| Ok(self.check_together(roster)?)) {
+        match ask(&self.to_drain, false).and_then(|()| Ok(self.check_together(membership)?)) {
             Err(_) if force => self.to_drop.append(&mut self.to_drain),
             drains => drains?,
         }
@@ -48,16 +48,16 @@ impl Removal {
     }
 
     /// The master judges each server alone, for which the other disks of its host would do.
-    fn check_together(&self, roster: &Roster) -> Result<(), Refusal> {
+    fn check_together(&self, membership: &Membership) -> Result<(), Refusal> {
         if self.to_drain.len() < 2 || self.to_drain.iter().all(|info| info.replicas == 0) {
             return Ok(());
         }
         let unmet =
-            |servers: &[CsInfo]| health::why_unmet(&roster.policy, servers, &health::Facts::default());
+            |servers: &[CsInfo]| health::why_unmet(&membership.policy, servers, &health::Facts::default());
         let stays =
             |info: &&CsInfo| self.to_drain.iter().chain(&self.to_drop).all(|other| other.cs != info.cs);
-        match unmet(&roster.members().filter(stays).cloned().collect::<Vec<_>>()) {
-            Some(why) if unmet(&roster.stat.cs).is_none() => Err(Refusal::TooFewLeft(why)),
+        match unmet(&membership.members().filter(stays).cloned().collect::<Vec<_>>()) {
+            Some(why) if unmet(&membership.stat.cs).is_none() => Err(Refusal::TooFewLeft(why)),
             _ => Ok(()),
         }
     }

@@ -2,9 +2,9 @@
 
 use super::chunk_server::{self, LocalCs};
 use super::contents::mount_point_in;
+use super::membership::Membership;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
-use super::roster::Roster;
 use super::{Common, Setup, Target, ssd};
 use crate::commands::services;
 use crate::{Context, Outcome};
@@ -32,14 +32,14 @@ pub struct Arguments {
 
 pub fn remove_disk(context: &Context, arguments: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, None, &arguments.common)?;
-    let roster = &Roster::ask(setup)?;
-    let (servers, removal) = plan(setup, roster, arguments).map_err(unchanged)?;
+    let membership = &Membership::ask(setup)?;
+    let (servers, removal) = plan(setup, membership, arguments).map_err(unchanged)?;
     removal.run(setup)?;
     servers.iter().try_for_each(|server| server.retire(setup))?;
     let ids: Vec<CsId> = servers.iter().map(|server| server.info.cs).collect();
-    let drive = |cs: &CsId| roster.drives.get(cs).map(|drives| &drives.data);
+    let drive = |cs: &CsId| membership.drives.get(cs).map(|drives| &drives.data);
     let is_unmounted =
-        |cs: &CsId| roster.data_dir(*cs).is_some_and(|dir| shards::control::peek(&dir).is_none());
+        |cs: &CsId| membership.data_dir(*cs).is_some_and(|dir| shards::control::peek(&dir).is_none());
     let sentence = |cs: &CsId| match drive(cs).filter(|_| is_unmounted(cs)) {
         Some(drive) => format!("CS#{cs} is removed. Its drive can be pulled: {drive}"),
         None => format!("CS#{cs} is removed."),
@@ -54,24 +54,25 @@ pub fn remove_disk(context: &Context, arguments: &Arguments) -> Outcome {
     setup.end(json!({ "removed": removed }), &lines)
 }
 
-fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<(Vec<LocalCs>, Removal)> {
+fn plan(setup: &Setup, membership: &Membership, arguments: &Arguments) -> Outcome<(Vec<LocalCs>, Removal)> {
     let mut ids = BTreeSet::new();
     for target in &arguments.disks {
         match target {
             Target::Server(cs) => ids.extend([*cs]),
-            Target::Path(path) => ids.extend(servers_on(setup, roster, path)?),
+            Target::Path(path) => ids.extend(servers_on(setup, membership, path)?),
         }
     }
-    let servers = ids.into_iter().map(|cs| LocalCs::find(setup, roster, cs)).collect::<Outcome<Vec<_>>>()?;
+    let servers =
+        ids.into_iter().map(|cs| LocalCs::find(setup, membership, cs)).collect::<Outcome<Vec<_>>>()?;
     let removal =
-        Removal::of(servers.iter().map(|server| &server.info)).checked(setup, roster, arguments.force)?;
+        Removal::of(servers.iter().map(|server| &server.info)).checked(setup, membership, arguments.force)?;
     let is_readable = |cs| servers.iter().any(|server| server.info.cs == cs && server.control.is_some());
     removal.confirm(setup, arguments.yes, |info| is_readable(info.cs))?;
     Ok((servers, removal))
 }
 
 /// Never goes by the device's name in the cluster's list, which another drive may have by now.
-fn servers_on(setup: &Setup, roster: &Roster, path: &Path) -> Outcome<Vec<CsId>> {
+fn servers_on(setup: &Setup, membership: &Membership, path: &Path) -> Outcome<Vec<CsId>> {
     let named = services::real_name(&std::path::absolute(path).map_err(shards::text::at(path))?);
     let mount_point = device::mount_point_of(&named);
     let device = match BlockDevice::open_if_device(path) {
@@ -88,10 +89,15 @@ fn servers_on(setup: &Setup, roster: &Roster, path: &Path) -> Outcome<Vec<CsId>>
     let mut found: Vec<CsId> =
         local.iter().filter(|(dir, _)| is_there(dir)).map(|(_, control)| control.id).collect();
     if found.is_empty() {
-        let own =
-            roster.stat.cs.iter().filter(|info| device.is_some() || super::roster::is_this_host(&info.host));
+        let own = membership
+            .stat
+            .cs
+            .iter()
+            .filter(|info| device.is_some() || super::membership::is_this_host(&info.host));
         found.extend(
-            own.map(|info| info.cs).filter(|cs| roster.data_dir(*cs).is_some_and(|dir| is_named(&dir))).max(),
+            own.map(|info| info.cs)
+                .filter(|cs| membership.data_dir(*cs).is_some_and(|dir| is_named(&dir)))
+                .max(),
         );
     }
     if found.is_empty() { Err(Refusal::NoServerOn(path.into()).into()) } else { Ok(found) }

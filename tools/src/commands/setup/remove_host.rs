@@ -1,10 +1,10 @@
 //! `host remove`: removes the chunk servers, the metadata server and the keys of another host, which may be dead.
 
 use super::member::{self, LocalMds, USUAL_MDS_COUNT};
+use super::membership::{self, Membership, is_this_host};
 use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
-use super::roster::{self, Roster, is_this_host};
 use super::sites::{Layout, Room};
 use super::{Common, Setup, address, chunk_server, idempotent, leave};
 use crate::commands::{maintenance, make_mds, volume};
@@ -60,22 +60,22 @@ pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
     if is_this_host(host) {
         return leave::leave(setup, host);
     }
-    let roster = &Roster::ask(setup)?;
-    let Plan { parts, mut removal, successor } = plan(setup, roster, arguments).map_err(unchanged)?;
+    let membership = &Membership::ask(setup)?;
+    let Plan { parts, mut removal, successor } = plan(setup, membership, arguments).map_err(unchanged)?;
     // Only now does the master add up the space that all these servers need.
     removal.begin_drains(setup).map_err(unchanged)?;
     // The metadata server goes before the chunk servers, which may be all that tells its host.
     if let Some(addr) = successor {
         let dir = match LocalMds::find(setup)? {
             Some(own) => own.dir,
-            None => member::add_mds(setup, roster, addr, None, false)?.expect("there is no limit"),
+            None => member::add_mds(setup, membership, addr, None, false)?.expect("there is no limit"),
         };
         member::start_mds(setup, &dir)?;
         member::await_vote(setup, &dir)?;
         member::enable_backups(setup, true)?;
     }
     for mds in &parts.mds {
-        member::remove_mds(setup, roster, mds, &format!("remove MDS#{} at {}", mds.mds, mds.addr))?;
+        member::remove_mds(setup, membership, mds, &format!("remove MDS#{} at {}", mds.mds, mds.addr))?;
     }
     // The replicas of a host in maintenance are not rebuilt.
     member::end_maintenance(setup, host)?;
@@ -88,13 +88,13 @@ pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
     setup.end(json!({ "host": host, "cs": cs, "mds": mds, "nodes": nodes }), &advice(setup, host, &parts)?)
 }
 
-fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> {
-    if !roster.rights.is_admin() {
+fn plan(setup: &Setup, membership: &Membership, arguments: &Arguments) -> Outcome<Plan> {
+    if !membership.rights.is_admin() {
         return Err(Refusal::NeedsAdmin("removing a host").into());
     }
     let host = &arguments.host;
     let link = &mut setup.context.link()?;
-    let parts = find_parts(link, roster, arguments)?;
+    let parts = find_parts(link, membership, arguments)?;
     let check = ask::CheckMaintenance { host: host.clone(), mds: Vec::new() };
     if link.ask(check).is_err_and(|why| why.status() == Some(Status::InvalidArgument)) {
         return Err(Refusal::AmbiguousHost(host.clone()).into());
@@ -109,18 +109,18 @@ fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> 
     if is_up && !uses.is_empty() && !arguments.force {
         return Err(Refusal::HostInUse(host.clone(), uses.join("; ")).into());
     }
-    let successor = plan_successor(setup, roster, &parts, arguments)?;
+    let successor = plan_successor(setup, membership, &parts, arguments)?;
     for mds in parts.mds.iter().filter(|_| successor.is_none()) {
         idempotent::may_remove_mds(link, mds.mds)?;
     }
-    let removal = Removal::of(&parts.cs).checked(setup, roster, arguments.force)?;
+    let removal = Removal::of(&parts.cs).checked(setup, membership, arguments.force)?;
     removal.confirm(setup, arguments.yes, |_| true)?;
     Ok(Plan { parts, removal, successor })
 }
 
-fn find_parts(link: &mut MdsLink, roster: &Roster, arguments: &Arguments) -> Outcome<Parts> {
+fn find_parts(link: &mut MdsLink, membership: &Membership, arguments: &Arguments) -> Outcome<Parts> {
     let host = &arguments.host;
-    let nodes = roster::nodes_of(link, host)?;
+    let nodes = membership::nodes_of(link, host)?;
     if nodes.iter().any(|node| Some(node.node) == link.node()) {
         return Err(Refusal::OwnHost(host.clone()).into());
     }
@@ -128,11 +128,11 @@ fn find_parts(link: &mut MdsLink, roster: &Roster, arguments: &Arguments) -> Out
         return Err(Refusal::AmbiguousHost(host.clone()).into());
     }
     let cs: Vec<CsInfo> =
-        roster.stat.cs.iter().filter(|info| info.host.eq_ignore_ascii_case(host)).cloned().collect();
-    let mut ids = roster::mds_on(link, &nodes)?;
+        membership.stat.cs.iter().filter(|info| info.host.eq_ignore_ascii_case(host)).cloned().collect();
+    let mut ids = membership::mds_on(link, &nodes)?;
     for id in arguments.mds.iter().map(|id| MdsId((*id).into())) {
         // The cluster forgets removed servers, so a repeated command may name any earlier one.
-        if roster.stat.mds.iter().all(|info| info.mds.0 + 1 < id.0) {
+        if membership.stat.mds.iter().all(|info| info.mds.0 + 1 < id.0) {
             return Err(Refusal::NoSuchMds(id).into());
         }
         ids.push(id);
@@ -144,8 +144,13 @@ fn find_parts(link: &mut MdsLink, roster: &Roster, arguments: &Arguments) -> Out
         });
         peers.any(|info| info.shard_addrs.iter().any(|addr| addr.ip() == mds.addr.ip()))
     };
-    let mds: Vec<MdsInfo> =
-        roster.stat.mds.iter().filter(|mds| ids.contains(&mds.mds) || shares_address(mds)).cloned().collect();
+    let mds: Vec<MdsInfo> = membership
+        .stat
+        .mds
+        .iter()
+        .filter(|mds| ids.contains(&mds.mds) || shares_address(mds))
+        .cloned()
+        .collect();
     if cs.is_empty() && nodes.is_empty() && arguments.mds.is_empty() {
         return Err(Refusal::NoSuchHost(host.clone()).into());
     }
@@ -155,11 +160,11 @@ fn find_parts(link: &mut MdsLink, roster: &Roster, arguments: &Arguments) -> Out
 /// Only a host with chunk servers gets one: any other may be the administrator's desktop.
 fn plan_successor(
     setup: &Setup,
-    roster: &Roster,
+    membership: &Membership,
     parts: &Parts,
     arguments: &Arguments,
 ) -> Outcome<Option<SocketAddr>> {
-    let staying = || roster.stat.mds.iter().filter(|mds| parts.mds.iter().all(|old| old.mds != mds.mds));
+    let staying = || membership.stat.mds.iter().filter(|mds| parts.mds.iter().all(|old| old.mds != mds.mds));
     if parts.mds.is_empty() || arguments.no_mds {
         return Ok(None);
     }
@@ -167,7 +172,8 @@ fn plan_successor(
         // An interrupted command may have made it.
         let is_unfinished = |mds: &MdsInfo| {
             !mds.voter
-                || parts.mds.iter().all(|old| old.mds < mds.mds) && roster.stat.mds.len() > USUAL_MDS_COUNT
+                || parts.mds.iter().all(|old| old.mds < mds.mds)
+                    && membership.stat.mds.len() > USUAL_MDS_COUNT
         };
         return Ok(staying().find(|mds| mds.mds == own.control.id && is_unfinished(mds)).map(|mds| mds.addr));
     }
@@ -177,14 +183,14 @@ fn plan_successor(
         return Ok(None);
     }
     // Of two sites, a server elsewhere would give one of them the majority.
-    let layout = Layout::ask(&mut setup.context.link()?, roster)?;
+    let layout = Layout::ask(&mut setup.context.link()?, membership)?;
     let room = Room::plan(setup, None)?;
     if layout.is_some_and(|layout| !parts.mds.iter().all(|old| layout.is_in_own_site(old.mds, &room))) {
         return Ok(None);
     }
-    let addr = SocketAddr::new(address::for_servers(setup, roster, None)?, mds::control::DEFAULT_PORT);
+    let addr = SocketAddr::new(address::for_servers(setup, membership, None)?, mds::control::DEFAULT_PORT);
     make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
-    arguments.network.for_metadata_server(setup, roster, addr)?;
+    arguments.network.for_metadata_server(setup, membership, addr)?;
     Ok(Some(addr))
 }
 

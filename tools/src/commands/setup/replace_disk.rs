@@ -4,11 +4,11 @@ use super::add_disk::{self, Added, Options};
 use super::chunk_server::LocalCs;
 use super::contents::{Contents, Held};
 use super::disk::{self, Disk, Purpose};
+use super::membership::Membership;
 use super::plan::{Plan, Planner, Predecessor};
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::retire::{self, REPLACES_FILE};
-use super::roster::Roster;
 use super::system::mounted_at;
 use super::{Setup, ssd};
 use crate::tables::human;
@@ -40,15 +40,15 @@ pub struct Arguments {
 pub fn replace_disk(context: &Context, arguments: &Arguments) -> Outcome {
     let cs = CsId(arguments.id);
     let setup = &Setup::begin(context, None, &arguments.options.common)?;
-    let roster = &Roster::ask(setup)?;
-    let old = LocalCs::find(setup, roster, cs)?;
-    let (plan, adds_first) = plan(setup, roster, &old, arguments).map_err(unchanged)?;
+    let membership = &Membership::ask(setup)?;
+    let old = LocalCs::find(setup, membership, cs)?;
+    let (plan, adds_first) = plan(setup, membership, &old, arguments).map_err(unchanged)?;
     let remove_old = || Removal::of([&old.info]).run(setup).and_then(|()| old.retire(setup));
     // A disk that works is drained onto its successor. A dead one first gives up its space on the SSD.
     if !adds_first {
         remove_old()?;
     }
-    let added = add_disk::run(setup, roster, &plan)?.pop().expect("one disk");
+    let added = add_disk::run(setup, membership, &plan)?.pop().expect("one disk");
     if adds_first {
         remove_old()?;
     }
@@ -60,17 +60,22 @@ pub fn replace_disk(context: &Context, arguments: &Arguments) -> Outcome {
         CsStatus::Active | CsStatus::Dropped => "",
     };
     let mut lines = vec![format!("{} It replaces CS#{cs}{rebuild}.", added.sentence())];
-    let drive = roster.drives.get(&cs).map(|drives| &drives.data);
+    let drive = membership.drives.get(&cs).map(|drives| &drives.data);
     lines.extend(drive.filter(|_| adds_first).map(|drive| format!("The old drive can be pulled: {drive}")));
     lines.extend(cache_advice(&old, &added));
     setup.end(json!({ "replaced": cs, "old_drive": drive, "disks": [added.to_json()] }), &lines)
 }
 
 /// Returns the plan for the new disk, and whether it is added before the old one is removed.
-fn plan(setup: &Setup, roster: &Roster, old: &LocalCs, arguments: &Arguments) -> Outcome<(Plan, bool)> {
+fn plan(
+    setup: &Setup,
+    membership: &Membership,
+    old: &LocalCs,
+    arguments: &Arguments,
+) -> Outcome<(Plan, bool)> {
     let CsInfo { cs, status, tier, .. } = old.info;
     let options = &arguments.options;
-    let planner = Planner::new(setup, roster, options);
+    let planner = Planner::new(setup, membership, options);
     let device = BlockDevice::open(&arguments.device)?;
     let journal_dir = old.journal_dir.clone().filter(|_| options.journal.is_none() && !arguments.no_journal);
     if let Some(dir) = journal_dir.as_ref().filter(|dir| !ssd::is_usable(dir)) {
@@ -79,7 +84,7 @@ fn plan(setup: &Setup, roster: &Roster, old: &LocalCs, arguments: &Arguments) ->
     let is_same_disk = is_on(setup, old, &device)?;
     let disk = match is_same_disk {
         true if options.wipe => {
-            let mut others = Contents::of(&device, roster);
+            let mut others = Contents::of(&device, membership);
             others.held.retain(|held| ![Held::Data(cs), Held::Journal(cs), Held::Perhaps(cs)].contains(held));
             disk::check_free(&device, &others)?;
             Disk::to_format(setup, device, Purpose::Data, options.fs)?
@@ -110,8 +115,8 @@ fn plan(setup: &Setup, roster: &Roster, old: &LocalCs, arguments: &Arguments) ->
     };
     let plan = add_disk::with_all_ssds(planner.plan(vec![disk], Some(&predecessor))?)?;
     // Whether the others have room is known only with the new disk. The role is known now.
-    if !adds_first || !roster.rights.is_admin() {
-        let removal = Removal::of([&old.info]).checked(setup, roster, false)?;
+    if !adds_first || !membership.rights.is_admin() {
+        let removal = Removal::of([&old.info]).checked(setup, membership, false)?;
         removal.confirm(setup, arguments.yes, |_| old.control.is_some())?;
     }
     Ok((plan, adds_first))

@@ -4,10 +4,10 @@
 mod note;
 mod plan;
 
+use super::membership::Membership;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::restarts::Restarts;
-use super::roster::Roster;
 use super::{Common, Setup, Target, chunk_server, retire, ssd};
 use crate::commands::configure::Changes;
 use crate::commands::may_stop::Servers;
@@ -59,16 +59,16 @@ pub struct Arguments {
 
 pub fn replace_ssd(context: &Context, arguments: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, None, &arguments.common)?;
-    let roster = &Roster::ask(setup)?;
+    let membership = &Membership::ask(setup)?;
     if let Target::Server(cs) = arguments.old
         && arguments.no_journal
         && note::Note::of_server(setup, cs)?.is_none()
-        && chunk_server::LocalCs::find(setup, roster, cs)?.ssds().is_empty()
+        && chunk_server::LocalCs::find(setup, membership, cs)?.ssds().is_empty()
     {
         let facts = json!({ "moved": [], "replaced": [], "old_drive": null, "dir": null });
         return setup.end(facts, &[format!("CS#{cs} uses no SSD.")]);
     }
-    let plan = plan::make(setup, roster, arguments).map_err(unchanged)?;
+    let plan = plan::make(setup, membership, arguments).map_err(unchanged)?;
     let old = &plan.note.ssd;
     plan.note.store(setup)?;
     if let Some(new) = &plan.new {
@@ -91,7 +91,7 @@ pub fn replace_ssd(context: &Context, arguments: &Arguments) -> Outcome {
         ));
     }
     let users: Vec<CsId> = plan.note.users.iter().map(|user| user.control.id).collect();
-    let journals = users.iter().filter_map(|cs| roster.drives.get(cs)?.journal.as_ref());
+    let journals = users.iter().filter_map(|cs| membership.drives.get(cs)?.journal.as_ref());
     let drive = { journals }.find(|drive| Path::new(&drive.dir).starts_with(old));
     if plan.is_in_place {
         lines.push(format!("The journals are in {}.", old.display()));
@@ -149,9 +149,9 @@ fn recreate(setup: &Setup, plan: &Plan) -> Outcome<Vec<(CsId, Option<CsId>)>> {
         setup.steps.run(&what, || chunk_server::stop(setup, dir, control.id))?;
     }
     // An idle server may have run until now, and counted as a replica of the others.
-    let roster = Roster::ask(setup)?;
-    let infos = plan.lost.iter().filter_map(|(user, _)| roster.server(user.control.id).ok());
-    Removal::of(infos).checked(setup, &roster, true)?.run(setup)?;
+    let membership = Membership::ask(setup)?;
+    let infos = plan.lost.iter().filter_map(|(user, _)| membership.server(user.control.id).ok());
+    Removal::of(infos).checked(setup, &membership, true)?.run(setup)?;
     for (User { dir, control, .. }, _) in &plan.lost {
         retire::clear_ssds(setup, control.id, &ssd::dirs_of(control));
         setup

@@ -1,10 +1,10 @@
 //! `host set-address`: gives all servers of this host another address. They keep their numbers and their data.
 
 use super::member::{self, LocalMds};
+use super::membership::Membership;
 use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::restarts::Restarts;
-use super::roster::Roster;
 use super::{Common, Setup, address, chunk_server};
 use crate::commands::configure::Changes;
 use crate::commands::may_stop::Servers;
@@ -99,20 +99,20 @@ fn plan(
     let ip = arguments.ip;
     make::check_own_ip(ip).map_err(|why| why.to_string())?;
     let mut link = setup.context.link()?;
-    let roster = match (Roster::through(&mut link), mds.as_ref()) {
-        (Ok(roster), _) => roster,
+    let membership = match (Membership::through(&mut link), mds.as_ref()) {
+        (Ok(membership), _) => membership,
         // The quorum may need this host's server, which needs its new address.
         (Err(why), Some(mds)) if !why.is_denied() => return check_mds(setup, mds, ip, None),
         (Err(why), _) => return Err(why.into()),
     };
-    mds.take_if(|mds| roster.stat.mds.iter().all(|info| info.mds != mds.control.id));
-    servers.retain(|(_, control)| !roster.is_removed(control.id));
+    mds.take_if(|mds| membership.stat.mds.iter().all(|info| info.mds != mds.control.id));
+    servers.retain(|(_, control)| !membership.is_removed(control.id));
     servers.sort_by_key(|(dir, control)| needs_turn(dir, control.ip, ip));
     if let Some(mds) = mds.as_ref().filter(|mds| mds.control.addr.ip() != ip) {
-        check_mds(setup, mds, ip, Some(&roster))?;
+        check_mds(setup, mds, ip, Some(&membership))?;
         arguments.network.for_metadata_server(
             setup,
-            &roster,
+            &membership,
             SocketAddr::new(ip, mds.control.addr.port()),
         )?;
         if needs_turn(&mds.dir, mds.control.addr.ip(), ip) {
@@ -120,7 +120,7 @@ fn plan(
         }
     }
     if servers.iter().any(|(_, control)| control.ip != ip) {
-        arguments.network.for_chunk_servers(setup, &roster, ip)?;
+        arguments.network.for_chunk_servers(setup, &membership, ip)?;
     }
     // Otherwise the answer depends on the servers that this command starts first.
     let is_untouched = mds.as_ref().is_none_or(|mds| needs_turn(&mds.dir, mds.control.addr.ip(), ip))
@@ -131,8 +131,13 @@ fn plan(
     Ok(())
 }
 
-/// `roster` is `None` without a master.
-pub(super) fn check_mds(setup: &Setup, mds: &LocalMds, ip: IpAddr, roster: Option<&Roster>) -> Outcome {
+/// `membership` is `None` without a master.
+pub(super) fn check_mds(
+    setup: &Setup,
+    mds: &LocalMds,
+    ip: IpAddr,
+    membership: Option<&Membership>,
+) -> Outcome {
     let old = mds.control.addr;
     let new = SocketAddr::new(ip, old.port());
     if new == old {
@@ -141,8 +146,8 @@ pub(super) fn check_mds(setup: &Setup, mds: &LocalMds, ip: IpAddr, roster: Optio
     if let Some(addr) = make_mds::first_in_use([new, mds::control::raft_addr_of(new)?]) {
         return Err(Refusal::PortInUse(addr).into());
     }
-    let mut others = match roster {
-        Some(roster) => roster.stat.mds.iter().map(|info| info.addr).collect(),
+    let mut others = match membership {
+        Some(membership) => membership.stat.mds.iter().map(|info| info.addr).collect(),
         None => [setup.context.bs_list()?, setup.context.mds().unwrap_or_default()].concat(),
     };
     others.retain(|addr| ![old, new].contains(addr));
@@ -150,13 +155,14 @@ pub(super) fn check_mds(setup: &Setup, mds: &LocalMds, ip: IpAddr, roster: Optio
         return Ok(()); // A master records its own address.
     }
     let key = Credentials::load(&setup.context.etc, &setup.cluster)?;
-    let rights =
-        roster.map(|roster| roster.rights).or(key.certificate().map(|certificate| certificate.rights()));
+    let rights = membership
+        .map(|membership| membership.rights)
+        .or(key.certificate().map(|certificate| certificate.rights()));
     if rights.is_some_and(|rights| !rights.is_admin()) {
         return Err(Refusal::NeedsAdmin("changing the address of a metadata server").into());
     }
     let link = setup.context.link()?;
-    if roster.is_none() && others.iter().all(|addr| link.release_at(*addr).is_none()) {
+    if membership.is_none() && others.iter().all(|addr| link.release_at(*addr).is_none()) {
         return Err(Refusal::NoPeers.into());
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! What `init` and `join` do for a cluster with two sites: two rooms, or two hosts, and a witness.
 
+use super::membership::Membership;
 use super::refusal::Refusal;
-use super::roster::Roster;
 use super::{Setup, chunk_server};
 use crate::Outcome;
 use admin::mds_link::MdsLink;
@@ -88,13 +88,13 @@ pub fn set_policy(setup: &Setup, room: &Room, wanted: Policy, is_asked: bool) ->
         (PER_DOMAIN, wanted.per_domain_text()),
     ];
     let words = attributes.each_ref().map(|(name, value)| format!("{name}={value}")).join(" ");
-    let look = || -> Outcome<_> {
+    let check = || -> Outcome<_> {
         let link = setup.context.link()?;
         let mut link = if setup.steps.is_dry_run() { link.hasty() } else { link };
         let stat = link.ask(ask::ListServices)?;
         Ok((admin::properties::root_policy(&mut link, &stat), !stat.cs.is_empty()))
     };
-    match look() {
+    match check() {
         Ok((found, _))
             if found.is_capped()
                 && (!is_asked || (found.normal, found.minimum) == (wanted.normal, wanted.minimum)) =>
@@ -137,9 +137,9 @@ pub struct Layout {
 
 impl Layout {
     /// `None` for any other cluster.
-    pub fn ask(link: &mut MdsLink, roster: &Roster) -> Outcome<Option<Layout>> {
+    pub fn ask(link: &mut MdsLink, membership: &Membership) -> Outcome<Option<Layout>> {
         let stat = admin::sites::ask(link, false)?;
-        let has_rooms = roster.policy.domain == FailureDomain::Room;
+        let has_rooms = membership.policy.domain == FailureDomain::Room;
         Ok(stat.preferred.is_some().then_some(Layout { stat, has_rooms }))
     }
 
@@ -192,14 +192,14 @@ impl Layout {
     /// ask at the same time, only the first stays within that number, and the others ask again.
     pub fn place_for_mds(
         link: &mut MdsLink,
-        roster: &Roster,
+        membership: &Membership,
         room: &Room,
         addr: SocketAddr,
     ) -> Outcome<Option<usize>> {
         let is_own =
-            |mds: &MdsSite| roster.stat.mds.iter().any(|info| info.mds == mds.mds && info.addr == addr);
+            |mds: &MdsSite| membership.stat.mds.iter().any(|info| info.mds == mds.mds && info.addr == addr);
         let mut ask = || -> Outcome<Layout> {
-            let mut layout = Layout::ask(link, roster)?.ok_or("the cluster no longer has two sites")?;
+            let mut layout = Layout::ask(link, membership)?.ok_or("the cluster no longer has two sites")?;
             layout.stat.mds.retain(|mds| !is_own(mds));
             Ok(layout)
         };
@@ -234,12 +234,12 @@ impl Layout {
 
     /// Waits until the server of this host has told where it runs, so that the advice counts it.
     pub fn with_this_host(link: &mut MdsLink, has_mds: bool) -> Option<Layout> {
-        // A roster waits for the chunk servers of a new master, which no other cluster should do here.
+        // Asking for the membership waits for the chunk servers of a new master, which no other cluster should do here.
         admin::sites::ask(link, false).ok()?.preferred?;
-        let roster = Roster::through(link).ok()?;
+        let membership = Membership::through(link).ok()?;
         let has_own = |layout: &Layout| !has_mds || layout.stat.mds.iter().any(|mds| mds.host == host_name());
         let ask = || -> Outcome<Option<Layout>> {
-            Some(Layout::ask(link, &roster)?)
+            Some(Layout::ask(link, &membership)?)
                 .filter(|layout| layout.as_ref().is_none_or(has_own))
                 .ok_or_else(String::new)
         };

@@ -133,16 +133,16 @@ pub fn is_usable(dir: &Path) -> bool {
 /// Unmounts an SSD that `add-disk` has mounted, unless others than the `leaving` servers use it: each boot would wait for one
 /// that was pulled. Returns whether it is free to be pulled.
 pub fn forget_if_unused(setup: &Setup, ssd: &Path, leaving: &[CsId]) -> Outcome<bool> {
-    let roster = super::roster::Roster::ask(setup)?;
+    let membership = super::membership::Membership::ask(setup)?;
     let is_leaving = |control: &CsControl| control.cluster == setup.cluster && leaving.contains(&control.id);
     let listed = services::noted(&setup.context)?;
     let controls = listed.iter().filter_map(|dir| engine::control::read(dir).ok());
     // The cluster also knows the servers whose own disk is not mounted.
-    let members = roster.members().filter(|info| !leaving.contains(&info.cs));
+    let members = membership.members().filter(|info| !leaving.contains(&info.cs));
     let is_used = controls
         .filter(|control| !is_leaving(control))
         .flat_map(|control| dirs_of(&control))
-        .chain(members.filter_map(|info| roster.journal_dir(info.cs)))
+        .chain(members.filter_map(|info| membership.journal_dir(info.cs)))
         .chain(listed.iter().cloned())
         .any(|dir| dir.starts_with(ssd));
     let prefix = Purpose::Journals.dir_name(&setup.cluster, "");

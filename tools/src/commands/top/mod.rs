@@ -11,7 +11,7 @@ use crate::conf::Conf;
 use crate::{Context, Outcome};
 use admin::mds_link::MdsLink;
 use admin::operations::listing::{self, Listing};
-use admin::poll::{News, Watch, pause_after};
+use admin::poll::{PolledState, Watch, pause_after};
 use crossterm::event::{Event as Input, KeyCode, KeyEventKind, KeyModifiers};
 use model::Model;
 use std::io::IsTerminal;
@@ -19,7 +19,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 /// Longest wait for a key before new figures are drawn.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 pub fn top(context: &Context, conf: Conf) -> Outcome {
     if context.json {
@@ -30,18 +30,18 @@ pub fn top(context: &Context, conf: Conf) -> Outcome {
     }
     let link = context.link()?;
     let mut model = Model::new(conf)?;
-    let (to_model, news) = channel();
+    let (to_model, polled) = channel();
     let (running, ended) = channel::<()>();
     let refresh = Duration::from_millis(model.conf.refresh_ms);
     let volumes = watch_volumes(link.another(), refresh);
     let mut watch = Watch::new(link);
     std::thread::spawn(move || {
-        while to_model.send(watch.look_at_files_too()).is_ok()
+        while to_model.send(watch.poll_with_files()).is_ok()
             && ended.recv_timeout(refresh) == Err(RecvTimeoutError::Timeout)
         {}
     });
     let mut terminal = ratatui::init();
-    let outcome = show(&mut terminal, &mut model, &news, &volumes);
+    let outcome = show(&mut terminal, &mut model, &polled, &volumes);
     ratatui::restore();
     drop(running);
     outcome
@@ -67,14 +67,14 @@ fn watch_volumes(mut link: MdsLink, refresh: Duration) -> Receiver<Outcome<Listi
 fn show(
     terminal: &mut ratatui::DefaultTerminal,
     model: &mut Model,
-    news: &Receiver<News>,
+    polled: &Receiver<PolledState>,
     volumes: &Receiver<Outcome<Listing>>,
 ) -> Outcome {
     let failed = |e: std::io::Error| format!("the terminal: {e}");
     let mut changed = true;
     while !model.over {
-        while let Ok(news) = news.try_recv() {
-            model.on_news(news);
+        while let Ok(polled) = polled.try_recv() {
+            model.on_news(polled);
             changed = true;
         }
         while let Ok(listing) = volumes.try_recv() {
@@ -84,7 +84,7 @@ fn show(
         if changed {
             terminal.draw(|frame| screen::draw(frame, model)).map_err(failed)?;
         }
-        changed = crossterm::event::poll(LOOK).map_err(failed)?;
+        changed = crossterm::event::poll(CHECK_EVERY).map_err(failed)?;
         if !changed {
             continue;
         }

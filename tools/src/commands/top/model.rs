@@ -3,7 +3,7 @@
 use crate::conf::Conf;
 use crate::tables::{self, CsView, Grid};
 use admin::operations::listing::Listing;
-use admin::poll::News;
+use admin::poll::PolledState;
 use crossterm::event::KeyCode;
 use std::collections::{BTreeMap, VecDeque};
 use wire::mds_api::{ClusterStat, Event};
@@ -123,11 +123,11 @@ impl Model {
         Ok(model)
     }
 
-    pub fn on_news(&mut self, news: News) {
-        self.events.extend(news.events);
+    pub fn on_news(&mut self, polled: PolledState) {
+        self.events.extend(polled.events);
         let many = self.events.len().saturating_sub(MOST_EVENTS);
         self.events.drain(..many);
-        match news.stat {
+        match polled.stat {
             Ok(stat) => {
                 let point = |points: &mut VecDeque<u64>, value: u64| {
                     points.push_back(value);
@@ -138,13 +138,13 @@ impl Model {
                 point(&mut self.reads, stat.cs.iter().map(|cs| cs.read_bytes_per_s).sum());
                 point(&mut self.writes, stat.cs.iter().map(|cs| cs.write_bytes_per_s).sum());
                 self.stat = Some(stat);
-                self.sites = news.sites;
-                (self.files, self.coding) = (news.files, news.coding);
-                self.cost = news.cost;
+                self.sites = polled.sites;
+                (self.files, self.coding) = (polled.files, polled.coding);
+                self.cost = polled.cost;
                 if !self.panes().contains(&self.focus) {
                     self.focus = Pane::Cs;
                 }
-                self.conditions = crate::commands::health::codes(&news.health);
+                self.conditions = crate::commands::health::codes(&polled.health);
                 self.trouble = None;
             }
             Err(why) => self.trouble = Some(why.to_string()),

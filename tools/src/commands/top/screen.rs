@@ -295,12 +295,12 @@ fn shares(wanted: &[u16], room: u16) -> Vec<u16> {
     let mut given = vec![0; wanted.len()];
     let mut room = room;
     while room > 0 {
-        let hungry: Vec<usize> = (0..wanted.len()).filter(|n| given[*n] < wanted[*n]).collect();
-        if hungry.is_empty() {
+        let underfull: Vec<usize> = (0..wanted.len()).filter(|n| given[*n] < wanted[*n]).collect();
+        if underfull.is_empty() {
             break;
         }
-        let each = (room / hungry.len() as u16).max(1);
-        for n in hungry {
+        let each = (room / underfull.len() as u16).max(1);
+        for n in underfull {
             let more = each.min(wanted[n] - given[n]).min(room);
             given[n] += more;
             room -= more;

@@ -2,7 +2,7 @@
 
 use super::copy::{self, Checkpoint};
 use super::error::in_cluster;
-use super::source::{self, Stamps};
+use super::source::{self, FileStats};
 use super::volume::Volume;
 use super::{Disk, DiskError, Format, Location, Options, Report, Result, header};
 use crate::site::{Site, if_found};
@@ -22,7 +22,7 @@ const MAX_PLAIN_NAME_BYTES: usize = 200;
 /// A source that is open, and can become a volume.
 pub struct Source {
     disk: Box<dyn Disk>,
-    stamps: Stamps,
+    stats: FileStats,
     name: String,
     /// As the user has stated it.
     format: Option<Format>,
@@ -31,10 +31,10 @@ pub struct Source {
 impl Source {
     /// Without a format the source is raw. The files that an image names must lie below `follow`.
     pub fn open(location: &Location, format: Option<Format>, follow: Option<&Path>) -> Result<Source> {
-        let (disk, stamps) = source::open(location, format, follow)?;
+        let (disk, stats) = source::open(location, format, follow)?;
         let name = location.to_string();
         match disk.size() {
-            1..=MAX_VOLUME_BYTES => Ok(Source { disk, stamps, name, format }),
+            1..=MAX_VOLUME_BYTES => Ok(Source { disk, stats, name, format }),
             size_bytes => Err(DiskError::Size { name, size_bytes }),
         }
     }
@@ -74,7 +74,7 @@ pub fn compare(site: &Site, mut source: Source, path: &str, limit: Option<u64>) 
     }
     copy::compare(&mut *source.disk, &mut volume, limit)?;
     volume.check_unchanged()?;
-    source.stamps.check_unchanged()?;
+    source.stats.check_unchanged()?;
     source.disk.close().map(|()| size_bytes)
 }
 
@@ -140,7 +140,7 @@ impl Import<'_> {
             staging.save(&Checkpoint { format: Format::Raw, size_bytes, done_bytes }.encode()).map_err(at)
         };
         let report = copy::copy(&mut *source.disk, &mut *volume, done, options, &mut save)?;
-        source.stamps.check_unchanged()?;
+        source.stats.check_unchanged()?;
         source.disk.close()?;
         volume.close()?;
         site.rename((staging.directory, TREE), (parent, name)).map_err(at)?;

@@ -22,26 +22,26 @@ const MAX_LAYERS: usize = 64;
 
 /// The regular files of a source, as they were before their first read.
 #[derive(Default)]
-pub struct Stamps(Vec<(PathBuf, Stamp)>);
+pub struct FileStats(Vec<(PathBuf, FileStat)>);
 
 /// The inode, the size, and the times of the last write and the last change.
-type Stamp = (u64, u64, [i64; 4]);
+type FileStat = (u64, u64, [i64; 4]);
 
 /// `None` for a device, whose times say nothing about its contents.
-fn stamp(path: &Path) -> Result<Option<Stamp>> {
+fn stat(path: &Path) -> Result<Option<FileStat>> {
     let found = path.metadata().map_err(at(path))?;
     let times = [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()];
     Ok(found.is_file().then_some((found.ino(), found.len(), times)))
 }
 
-impl Stamps {
+impl FileStats {
     fn add(&mut self, path: &Path) -> Result {
-        Ok(self.0.extend(stamp(path)?.map(|stamp| (path.into(), stamp))))
+        Ok(self.0.extend(stat(path)?.map(|stat| (path.into(), stat))))
     }
 
     pub fn check_unchanged(&self) -> Result {
         for (path, before) in &self.0 {
-            if stamp(path)? != Some(*before) {
+            if stat(path)? != Some(*before) {
                 return Err(DiskError::SourceChanged { path: path.clone() });
             }
         }
@@ -54,15 +54,15 @@ pub fn open(
     location: &Location,
     format: Option<Format>,
     follow: Option<&Path>,
-) -> Result<(Box<dyn Disk>, Stamps)> {
+) -> Result<(Box<dyn Disk>, FileStats)> {
     let name = location.to_string();
-    let mut stamps = Stamps::default();
+    let mut stats = FileStats::default();
     let mut disk: Box<dyn Disk> = match (location, format) {
         (Location::Path(path), None | Some(Format::Raw)) => {
-            stamps.add(path)?;
+            stats.add(path)?;
             Box::new(Raw::open(path, false)?)
         }
-        (Location::Path(path), Some(format)) => Box::new(open_image(path, format, follow, &mut stamps)?),
+        (Location::Path(path), Some(format)) => Box::new(open_image(path, format, follow, &mut stats)?),
         (_, Some(format @ (Format::Qcow2 | Format::Vmdk))) => {
             return Err(DiskError::OnlyRaw { name, format });
         }
@@ -75,7 +75,7 @@ pub fn open(
         let format = format.filter(|_| matches!(location, Location::Path(_)));
         return Err(DiskError::FormatUnstated { name, kind, format });
     }
-    Ok((disk, stamps))
+    Ok((disk, stats))
 }
 
 /// [`header::resemblance`] of a disk's first block.
@@ -87,13 +87,13 @@ pub fn resemblance(disk: &mut dyn Disk) -> Result<Option<(&'static str, Option<F
     Ok(header::resemblance(&disk.read(std::slice::from_ref(&first))?[0]))
 }
 
-fn open_image(path: &Path, format: Format, follow: Option<&Path>, stamps: &mut Stamps) -> Result<Nbd> {
+fn open_image(path: &Path, format: Format, follow: Option<&Path>, stats: &mut FileStats) -> Result<Nbd> {
     let allowed = follow.map(|directory| directory.canonicalize().map_err(at(directory))).transpose()?;
-    let mut chain = Chain { allowed, stamps, layers: Vec::new() };
+    let mut chain = Chain { allowed, stats, layers: Vec::new() };
     let top = chain.describe(&std::path::absolute(path).map_err(at(path))?, format, 1)?;
     let disk = Nbd::through_qemu(&path.display().to_string(), &format!("json:{top}"), false)?;
     // QEMU must have read the headers that were examined.
-    chain.stamps.check_unchanged()?;
+    chain.stats.check_unchanged()?;
     chain.layers.iter().try_for_each(Layer::check)?;
     Ok(disk)
 }
@@ -152,7 +152,7 @@ fn check_length(path: &Path, needed_bytes: u64) -> Result {
 /// An image, and all that it names.
 struct Chain<'a> {
     allowed: Option<PathBuf>,
-    stamps: &'a mut Stamps,
+    stats: &'a mut FileStats,
     layers: Vec<Layer>,
 }
 
@@ -162,7 +162,7 @@ impl Chain<'_> {
         if depth > MAX_LAYERS {
             return Err(DiskError::LongChain { path: path.into() });
         }
-        self.stamps.add(path)?;
+        self.stats.add(path)?;
         let mut node = json!({ "driver": format, "file": file_node(path)? });
         if format == Format::Raw {
             return Ok(node);
@@ -223,7 +223,7 @@ impl Chain<'_> {
                 allowed: allowed.clone(),
             });
         }
-        self.stamps.add(&path)?;
+        self.stats.add(&path)?;
         Ok(path)
     }
 }

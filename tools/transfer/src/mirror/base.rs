@@ -122,7 +122,7 @@ impl Base {
         Ok(Base { tree: Tree::of(entries), id: Some(snapshots[0].id), receipt: direct, ..base })
     }
 
-    /// For a round without a common snapshot: the copy's last one only lends earlier versions to files that fail.
+    /// For a round without a common snapshot: the copy's last one only provides earlier versions to files that fail.
     pub fn unrelated(target: &Side, last: &SnapshotInfo) -> Result<Base> {
         let theirs = Tree::read(target.site, last.root).map_err(about(target.path))?;
         let unknown = |entry: &Entry| Entry { origin: FileId(0), contents: None, ..entry.clone() };

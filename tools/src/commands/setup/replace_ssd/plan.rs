@@ -9,8 +9,8 @@ use crate::commands::may_stop::Servers;
 use crate::commands::setup::chunk_server::{self, LocalCs};
 use crate::commands::setup::contents::{Contents, mount_point_in};
 use crate::commands::setup::disk::Permission;
+use crate::commands::setup::membership::{Membership, is_this_host};
 use crate::commands::setup::refusal::Refusal;
-use crate::commands::setup::roster::{Roster, is_this_host};
 use crate::commands::setup::ssd::{self, Space, Ssd};
 use crate::commands::setup::{Setup, Target, idempotent};
 use crate::commands::{advise, cores, services, topology};
@@ -62,12 +62,12 @@ impl Sizes {
     }
 }
 
-pub fn make(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> {
+pub fn make(setup: &Setup, membership: &Membership, arguments: &Arguments) -> Outcome<Plan> {
     // A mistyped directory would make an SSD that is only unmounted look dead.
     arguments.device_dir.read_dir().map_err(shards::text::at(&arguments.device_dir))?;
-    let may = Permission { wipe: arguments.wipe, file_system: arguments.fs, roster };
+    let may = Permission { wipe: arguments.wipe, file_system: arguments.fs, membership };
     let new = arguments.new.as_deref().map(|path| Ssd::examine(setup, path, &may)).transpose()?;
-    let note = find_users(setup, roster, &arguments.old, new.as_ref())?;
+    let note = find_users(setup, membership, &arguments.old, new.as_ref())?;
     let old = note.ssd.clone();
     let is_in_place = new.as_ref().is_some_and(|new| services::real_name(new.dir()).starts_with(&old));
     if let Some(new) = new.as_ref().filter(|new| is_in_place && services::real_name(new.dir()) != old) {
@@ -77,14 +77,14 @@ pub fn make(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Pl
     let mut done = Vec::new();
     let mut open = Vec::new();
     for user in &note.users {
-        match state_of(user, &old, roster, arguments.lost)? {
+        match state_of(user, &old, membership, arguments.lost)? {
             State::Done(cs) => done.push((user.dir.clone(), cs)),
             State::Movable if is_in_place => done.push((user.dir.clone(), user.control.id)),
             state => open.push((user.clone(), state)),
         }
     }
     // Servers that are down come first: the cluster may need them to spare the others.
-    open.sort_by_key(|(user, _)| roster.is_active(user.control.id));
+    open.sort_by_key(|(user, _)| membership.is_active(user.control.id));
     let users: Vec<&User> = open.iter().map(|(user, _)| user).collect();
     let sizes = divide(setup, &users, &old, new.as_ref(), slots)?;
     let mut plan = Plan { note, new, slots, is_in_place, done, moves: Vec::new(), lost: Vec::new() };
@@ -96,19 +96,19 @@ pub fn make(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Pl
             _ => plan.moves.push((user, changes)),
         }
     }
-    check_moves(setup, roster, &plan, arguments)?;
-    check_losses(setup, roster, &plan, arguments)?;
+    check_moves(setup, membership, &plan, arguments)?;
+    check_losses(setup, membership, &plan, arguments)?;
     Ok(plan)
 }
 
-fn find_users(setup: &Setup, roster: &Roster, old: &Target, new: Option<&Ssd>) -> Outcome<Note> {
+fn find_users(setup: &Setup, membership: &Membership, old: &Target, new: Option<&Ssd>) -> Outcome<Note> {
     let notes = Note::load_all(setup)?;
     let local = chunk_server::of_host(setup)?;
     let used: Vec<PathBuf> = local.iter().flat_map(|(_, control)| ssd::dirs_of(control)).collect();
     let ssd = match old {
         Target::Server(cs) => match Note::of_server(setup, *cs)? {
             Some(note) => note.ssd,
-            None => ssd_of_server(setup, roster, *cs, new)?,
+            None => ssd_of_server(setup, membership, *cs, new)?,
         },
         Target::Path(path) => {
             let known = used.iter().chain(notes.iter().map(|note| &note.ssd));
@@ -122,14 +122,14 @@ fn find_users(setup: &Setup, roster: &Roster, old: &Target, new: Option<&Ssd>) -
         match users.iter_mut().find(|user| user.dir == dir) {
             Some(user) if user.control.id == control.id => user.control = control,
             Some(_) => {}
-            None if roster.is_removed(control.id) && has_journals(&control) => {
+            None if membership.is_removed(control.id) && has_journals(&control) => {
                 return Err(Refusal::NotRetired(control.id).into());
             }
             None => users.push(User { dir, control, nonce: shards::host::random_bytes() }),
         }
     }
-    for cs in roster.members().filter(|info| is_this_host(&info.host)).map(|info| info.cs) {
-        let is_user = roster.journal_dir(cs).is_some_and(|dir| dir.starts_with(&ssd));
+    for cs in membership.members().filter(|info| is_this_host(&info.host)).map(|info| info.cs) {
+        let is_user = membership.journal_dir(cs).is_some_and(|dir| dir.starts_with(&ssd));
         if is_user && local.iter().all(|(_, control)| control.id != cs) {
             return Err(Refusal::Unreadable(cs, "it has its journal on that SSD too".into()).into());
         }
@@ -145,8 +145,8 @@ fn find_users(setup: &Setup, roster: &Roster, old: &Target, new: Option<&Ssd>) -
     Ok(Note { ssd, users })
 }
 
-fn ssd_of_server(setup: &Setup, roster: &Roster, cs: CsId, new: Option<&Ssd>) -> Outcome<PathBuf> {
-    let dir = LocalCs::find(setup, roster, cs)?.ssds().into_iter().next().ok_or(Refusal::HasNoSsd(cs))?;
+fn ssd_of_server(setup: &Setup, membership: &Membership, cs: CsId, new: Option<&Ssd>) -> Outcome<PathBuf> {
+    let dir = LocalCs::find(setup, membership, cs)?.ssds().into_iter().next().ok_or(Refusal::HasNoSsd(cs))?;
     // Servers that were made by hand may each have a directory of their own on it.
     let in_fstab = setup.system.fstab.entries()?.into_iter().map(|entry| entry.dir);
     let points =
@@ -174,12 +174,12 @@ fn ssd_at<'a>(setup: &Setup, path: &Path, mut known: impl Iterator<Item = &'a Pa
         .unwrap_or(named))
 }
 
-fn state_of(user: &User, old: &Path, roster: &Roster, gives_up: bool) -> Result<State, Refusal> {
+fn state_of(user: &User, old: &Path, membership: &Membership, gives_up: bool) -> Result<State, Refusal> {
     let cs = user.control.id;
     let is_emptied = || ssd::is_usable(&user.dir) && !user.dir.join(shards::control::FILE).exists();
     let now = match engine::control::read(&user.dir) {
         Ok(now) => now,
-        Err(_) if roster.is_removed(cs) && is_emptied() => return Ok(State::Lost),
+        Err(_) if membership.is_removed(cs) && is_emptied() => return Ok(State::Lost),
         Err(why) => return Err(Refusal::Unreadable(cs, why)),
     };
     if readable_bytes(&user.dir.join(shards::control::FILE), 0) == 0 {
@@ -187,14 +187,14 @@ fn state_of(user: &User, old: &Path, roster: &Roster, gives_up: bool) -> Result<
     }
     let sizes = Sizes::on(old, &now);
     if now.id != cs || sizes.sum() == 0 {
-        return if roster.is_removed(now.id) {
+        return if membership.is_removed(now.id) {
             Err(Refusal::NotRetired(now.id))
         } else {
             Ok(State::Done(now.id))
         };
     }
-    let is_lost = sizes.journal_bytes > 0 && (!has_journals(&now) || gives_up && !roster.is_active(cs));
-    Ok(if is_lost || roster.is_removed(cs) { State::Lost } else { State::Movable })
+    let is_lost = sizes.journal_bytes > 0 && (!has_journals(&now) || gives_up && !membership.is_active(cs));
+    Ok(if is_lost || membership.is_removed(cs) { State::Lost } else { State::Movable })
 }
 
 fn has_journals(control: &CsControl) -> bool {
@@ -287,11 +287,11 @@ fn successor(user: &User, changes: Changes) -> NewCs {
     }
 }
 
-fn check_moves(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Arguments) -> Outcome {
+fn check_moves(setup: &Setup, membership: &Membership, plan: &Plan, arguments: &Arguments) -> Outcome {
     // Otherwise the answer depends on the servers that this command starts first.
     let mut ids =
         plan.moves.iter().map(|(user, _)| user.control.id).chain(plan.done.iter().map(|(_, cs)| *cs));
-    let are_all_up = plan.lost.is_empty() && ids.all(|cs| roster.is_active(cs));
+    let are_all_up = plan.lost.is_empty() && ids.all(|cs| membership.is_active(cs));
     for (user, changes) in &plan.moves {
         if plan.new.is_none() {
             configure::wanted(&setup.context, &user.dir, &user.control, changes)?;
@@ -303,7 +303,7 @@ fn check_moves(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Argument
     Ok(())
 }
 
-fn check_losses(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Arguments) -> Outcome {
+fn check_losses(setup: &Setup, membership: &Membership, plan: &Plan, arguments: &Arguments) -> Outcome {
     let old = &plan.note.ssd;
     let mounts = shards::host::mounts().into_iter().map(|mount| mount.dir);
     for other in services::noted(&setup.context)?.into_iter().chain(mounts) {
@@ -314,13 +314,13 @@ fn check_losses(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Argumen
         }
     }
     let lost: Vec<CsId> =
-        plan.lost.iter().map(|(user, _)| user.control.id).filter(|cs| !roster.is_removed(*cs)).collect();
+        plan.lost.iter().map(|(user, _)| user.control.id).filter(|cs| !membership.is_removed(*cs)).collect();
     if lost.is_empty() {
         return Ok(());
     }
     if !arguments.lost
         && let Some(device) = unmounted_device(setup, old, &arguments.device_dir)?
-        && Contents::of(&device, roster).space.is_some()
+        && Contents::of(&device, membership).space.is_some()
     {
         return Err(Refusal::SsdIsUnmounted(old.clone(), device.path).into());
     }

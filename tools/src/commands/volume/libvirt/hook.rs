@@ -12,7 +12,7 @@
 use super::disks::{Daemon, Wanted, Way, Written};
 use super::domain::Domain;
 use super::places::Places;
-use super::saves::{self, Image, LastSave, Look, Save, Verdict};
+use super::saves::{self, Image, LastSave, Save, Verdict, VolumeState};
 use super::{image, owners};
 use crate::{Context, Outcome};
 use admin::mds_link::MdsLink;
@@ -81,7 +81,7 @@ struct Restore {
     /// The disks that may have changed.
     allowed: Vec<String>,
     /// How the other raw disks were at the check, by [`key_of`]. Nothing keeps a writer from them until QEMU has them.
-    checked: BTreeMap<String, Look>,
+    checked: BTreeMap<String, VolumeState>,
 }
 
 fn key_of(cluster: &str, path: &str) -> String {
@@ -179,11 +179,11 @@ impl Call {
             let image = Image { id, written_at: image::written_at(&self.domain.uuid), failure };
             for disk in &self.written {
                 match saves::check(disk, &self.domain, &image)? {
-                    Verdict::Unchanged(save, look) => {
+                    Verdict::Unchanged(save, state) => {
                         restore.save = Some(save);
                         restore
                             .checked
-                            .extend(disk.is_raw.then(|| (key_of(disk.cluster(), &disk.path), look)));
+                            .extend(disk.is_raw.then(|| (key_of(disk.cluster(), &disk.path), state)));
                     }
                     Verdict::Allowed => restore.allowed.push(key_of(disk.cluster(), &disk.path)),
                 }
@@ -276,7 +276,7 @@ impl Call {
         for disk in &self.written {
             let Some(then) = checked.get(&key_of(disk.cluster(), &disk.path)) else { continue };
             let (mut link, file) = disk.find()?;
-            if !then.is_unmodified_at(&Look::at(&mut link, file, &disk.way)?) {
+            if !then.is_unmodified_at(&VolumeState::at(&mut link, file, &disk.way)?) {
                 let why = format!("has changed since {} was saved", self.domain.name);
                 return Err(saves::refusal(disk, &self.domain, &why));
             }
@@ -329,10 +329,10 @@ impl Call {
         let remember = |save: &Save, failure| {
             self.places.save(&self.domain.uuid).write(&LastSave { save: save.clone(), failure })
         };
-        let mut looks = Vec::new();
+        let mut states = Vec::new();
         if let Some(save) = &save {
             results.push(remember(save, Some("the cluster has not answered in time".into())));
-            looks.extend(self.written.iter().map(|disk| (disk, last_look(disk, &generations))));
+            states.extend(self.written.iter().map(|disk| (disk, last_state(disk, &generations))));
         }
         for daemon in Daemon::all(&self.context, &self.places, &self.wanted) {
             let is_own = |one: &Attachment| {
@@ -345,8 +345,9 @@ impl Call {
         }
         if let Some(save) = &save {
             let mut noted = Ok(());
-            for (disk, look) in looks {
-                noted = noted.and(look.and_then(|(mut link, look)| saves::note(&mut link, disk, look, save)));
+            for (disk, state) in states {
+                noted =
+                    noted.and(state.and_then(|(mut link, state)| saves::note(&mut link, disk, state, save)));
             }
             results.extend([noted.clone(), remember(save, noted.err())]);
         }
@@ -355,14 +356,14 @@ impl Call {
 }
 
 /// Fails for a disk that the guest had lost: a restore must not give it back.
-fn last_look(disk: &Written, generations: &BTreeMap<String, u64>) -> Outcome<(MdsLink, Look)> {
+fn last_state(disk: &Written, generations: &BTreeMap<String, u64>) -> Outcome<(MdsLink, VolumeState)> {
     let (mut link, file) = disk.find()?;
-    let look = Look::at(&mut link, file, &disk.way)?;
+    let state = VolumeState::at(&mut link, file, &disk.way)?;
     let first = saves::ownership(&mut link, file)?.first.0;
     match generations.get(&key_of(disk.cluster(), &disk.path)) {
         Some(own) if *own != 0 && *own != first => {
             Err(format!("the guest had lost {} when it was saved", disk.path))
         }
-        _ => Ok((link, look)),
+        _ => Ok((link, state)),
     }
 }

@@ -27,9 +27,9 @@ pub fn describe(link: &mut MdsLink, file: FileId) -> Outcome<VolumeInfo> {
 }
 
 /// Repeats a look for as long as it finds an obstacle, which may be a lease that is just being returned.
-pub fn await_no_obstacle(within: Duration, mut look: impl FnMut() -> Outcome<Option<String>>) -> Outcome {
+pub fn await_no_obstacle(within: Duration, mut check: impl FnMut() -> Outcome<Option<String>>) -> Outcome {
     let began = Instant::now();
-    while let Some(obstacle) = look()? {
+    while let Some(obstacle) = check()? {
         if began.elapsed() >= within {
             return Err(obstacle);
         }

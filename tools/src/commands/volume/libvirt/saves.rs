@@ -73,7 +73,7 @@ impl Save {
 
 /// A volume at one moment.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Look {
+pub struct VolumeState {
     /// A clone has the attributes of its origin.
     file: u64,
     written_by: u64,
@@ -97,11 +97,12 @@ struct Note {
     save: Option<Save>,
     /// The volume's place in that guest. Two volumes may exchange their names.
     target: String,
-    look: Look,
+    #[serde(rename = "look")]
+    state: VolumeState,
 }
 
-impl Look {
-    pub fn at(link: &mut MdsLink, file: FileId, way: &Way) -> Outcome<Look> {
+impl VolumeState {
+    pub fn at(link: &mut MdsLink, file: FileId, way: &Way) -> Outcome<VolumeState> {
         let Ownership { current, written_by, .. } = ownership(link, file)?;
         let attr = link.ask(ask::GetAttr { file })?;
         let device = match way {
@@ -111,7 +112,7 @@ impl Look {
             _ => None,
         };
         let at_ns = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
-        Ok(Look {
+        Ok(VolumeState {
             file: file.0,
             written_by: written_by.0,
             size_bytes: attr.size_bytes,
@@ -121,7 +122,7 @@ impl Look {
         })
     }
 
-    fn is_unchanged_at(&self, later: &Look) -> bool {
+    fn is_unchanged_at(&self, later: &VolumeState) -> bool {
         let is_unwritten = match (&self.device, &later.device) {
             (Some(then), Some(now)) if then.generation == now.generation => then == now,
             (Some(_), Some(now)) => now.changed_sectors == 0 && later.mtime_ns <= self.at_ns,
@@ -131,16 +132,19 @@ impl Look {
     }
 
     /// For a volume that QEMU has opened in between, which hides the writer before it.
-    pub fn is_unmodified_at(&self, later: &Look) -> bool {
-        let contents = |look: &Look| (look.file, look.size_bytes, look.mtime_ns, look.device.clone());
+    pub fn is_unmodified_at(&self, later: &VolumeState) -> bool {
+        let contents =
+            |state: &VolumeState| (state.file, state.size_bytes, state.mtime_ns, state.device.clone());
         contents(self) == contents(later)
     }
 }
 
 impl Note {
-    fn allows_any(&self, now: &Look) -> bool {
-        let age_ns = now.at_ns.saturating_sub(self.look.at_ns);
-        self.save.is_none() && age_ns < ANNOUNCEMENT_LASTS.as_nanos() as i64 && self.look.is_unchanged_at(now)
+    fn allows_any(&self, now: &VolumeState) -> bool {
+        let age_ns = now.at_ns.saturating_sub(self.state.at_ns);
+        self.save.is_none()
+            && age_ns < ANNOUNCEMENT_LASTS.as_nanos() as i64
+            && self.state.is_unchanged_at(now)
     }
 }
 
@@ -166,14 +170,14 @@ fn read(link: &mut MdsLink, file: FileId) -> Outcome<Option<Note>> {
 
 fn write(link: &mut MdsLink, note: &Note) -> Outcome {
     let value = serde_json::to_vec(note).map_err(|why| why.to_string())?;
-    Ok(operations::set_xattr(link, FileId(note.look.file), NOTE_XATTR, value)?)
+    Ok(operations::set_xattr(link, FileId(note.state.file), NOTE_XATTR, value)?)
 }
 
-/// Notes a save, given a look from the moment at which the guest had ended.
-pub fn note(link: &mut MdsLink, disk: &Written, mut look: Look, save: &Save) -> Outcome {
+/// Notes a save, given the state from the moment at which the guest had ended.
+pub fn note(link: &mut MdsLink, disk: &Written, mut state: VolumeState, save: &Save) -> Outcome {
     let path = &disk.path;
-    let file = FileId(look.file);
-    if look.device.is_none() {
+    let file = FileId(state.file);
+    if state.device.is_none() {
         // Until the lease is returned, this host could write under it without a trace.
         await_no_obstacle(CLUSTER_WITHIN, || match &describe(link, file)?.hosts[..] {
             [] => Ok(None),
@@ -181,38 +185,38 @@ pub fn note(link: &mut MdsLink, disk: &Written, mut look: Look, save: &Save) -> 
             hosts => Err(format!("{path} is open on {}", hosts.join(" and "))),
         })?;
         // A lease under which nothing was changed leaves the number that the file had before it.
-        let released = Look::at(link, file, &Way::Mount)?;
-        look = Look { written_by: look.written_by.min(released.written_by), ..released };
+        let released = VolumeState::at(link, file, &Way::Mount)?;
+        state = VolumeState { written_by: state.written_by.min(released.written_by), ..released };
     }
-    write(link, &Note { save: Some(save.clone()), target: disk.target.clone(), look })
+    write(link, &Note { save: Some(save.clone()), target: disk.target.clone(), state })
 }
 
 pub fn allow(link: &mut MdsLink, file: FileId) -> Outcome {
-    let look = Look::at(link, file, &Way::Mount)?;
-    write(link, &Note { save: None, target: String::new(), look })
+    let state = VolumeState::at(link, file, &Way::Mount)?;
+    write(link, &Note { save: None, target: String::new(), state })
 }
 
 pub fn is_allowed(link: &mut MdsLink, file: FileId) -> Outcome<bool> {
-    let now = Look::at(link, file, &Way::Mount)?;
+    let now = VolumeState::at(link, file, &Way::Mount)?;
     Ok(read(link, file)?.is_some_and(|note| note.allows_any(&now)))
 }
 
 pub enum Verdict {
-    Unchanged(Save, Look),
+    Unchanged(Save, VolumeState),
     /// By the administrator.
     Allowed,
 }
 
 pub fn check(disk: &Written, domain: &Domain, image: &Image) -> Outcome<Verdict> {
     let (mut link, file) = disk.find()?;
-    let now = Look::at(&mut link, file, &disk.way)?;
+    let now = VolumeState::at(&mut link, file, &disk.way)?;
     let name = &domain.name;
     let why = match read(&mut link, file)? {
         Some(note) if note.allows_any(&now) => return Ok(Verdict::Allowed),
-        Some(Note { save: Some(save), target, look }) if save.has_made(image, domain) => {
+        Some(Note { save: Some(save), target, state }) if save.has_made(image, domain) => {
             if target != disk.target {
                 format!("was {target} and not {} when {name} was saved", disk.target)
-            } else if look.is_unchanged_at(&now) {
+            } else if state.is_unchanged_at(&now) {
                 return Ok(Verdict::Unchanged(save, now));
             } else {
                 format!("has changed since {name} was saved")
@@ -242,9 +246,9 @@ pub fn saved_guest_below(context: &Context, path: &str) -> Option<Save> {
     let (volumes, _) = listing::page(&mut link, path, "", MAX_VOLUMES_ASKED).ok()?;
     volumes.into_iter().find_map(|volume| {
         let file = FileId(volume.id);
-        let Note { save, look, .. } = read(&mut link, file).ok()??;
-        let now = Look::at(&mut link, file, &Way::Mount).ok()?;
-        save.filter(|_| look.is_unchanged_at(&now))
+        let Note { save, state, .. } = read(&mut link, file).ok()??;
+        let now = VolumeState::at(&mut link, file, &Way::Mount).ok()?;
+        save.filter(|_| state.is_unchanged_at(&now))
     })
 }
 
@@ -252,22 +256,24 @@ pub fn saved_guest_below(context: &Context, path: &str) -> Option<Save> {
 mod tests {
     use super::*;
 
-    const SAVED: Look =
-        Look { file: 7, written_by: 20, size_bytes: 512, at_ns: 100, mtime_ns: 90, device: None };
+    const SAVED: VolumeState =
+        VolumeState { file: 7, written_by: 20, size_bytes: 512, at_ns: 100, mtime_ns: 90, device: None };
 
     #[test]
     fn a_volume_has_changed_with_its_writer_its_size_or_its_file() {
-        assert!(SAVED.is_unchanged_at(&Look { at_ns: 500, mtime_ns: 400, ..SAVED }));
-        for later in
-            [Look { written_by: 21, ..SAVED }, Look { size_bytes: 1024, ..SAVED }, Look { file: 8, ..SAVED }]
-        {
+        assert!(SAVED.is_unchanged_at(&VolumeState { at_ns: 500, mtime_ns: 400, ..SAVED }));
+        for later in [
+            VolumeState { written_by: 21, ..SAVED },
+            VolumeState { size_bytes: 1024, ..SAVED },
+            VolumeState { file: 8, ..SAVED },
+        ] {
             assert!(!SAVED.is_unchanged_at(&later), "{later:?}");
         }
     }
 
     #[test]
     fn a_block_device_has_changed_with_its_counters_or_between_two_devices() {
-        let on = |generation, changed_sectors, written_by, mtime_ns| Look {
+        let on = |generation, changed_sectors, written_by, mtime_ns| VolumeState {
             device: Some(Device { generation, changed_sectors }),
             written_by,
             mtime_ns,
@@ -283,9 +289,9 @@ mod tests {
 
     #[test]
     fn an_allowance_ends_after_an_hour_or_with_the_next_writer() {
-        let note = Note { save: None, target: String::new(), look: SAVED };
+        let note = Note { save: None, target: String::new(), state: SAVED };
         assert!(note.allows_any(&SAVED));
-        assert!(!note.allows_any(&Look { written_by: 21, ..SAVED }));
-        assert!(!note.allows_any(&Look { at_ns: 4_000_000_000_000, ..SAVED }));
+        assert!(!note.allows_any(&VolumeState { written_by: 21, ..SAVED }));
+        assert!(!note.allows_any(&VolumeState { at_ns: 4_000_000_000_000, ..SAVED }));
     }
 }

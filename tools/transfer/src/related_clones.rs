@@ -27,21 +27,21 @@ pub fn closeness(ours: &[ChunkLineage], theirs: &[ChunkLineage]) -> u64 {
     ours.iter().filter_map(of_chunk).sum()
 }
 
-pub struct Relatives<'a, T> {
+pub struct RelatedClones<'a, T> {
     files: Vec<(T, &'a [ChunkLineage])>,
     /// The first file that has a chunk.
     holders: HashMap<ChunkId, usize>,
     /// The first file that has a chunk which stems from it.
-    heirs: HashMap<ChunkId, usize>,
+    descendants: HashMap<ChunkId, usize>,
 }
 
-impl<T> Default for Relatives<'_, T> {
+impl<T> Default for RelatedClones<'_, T> {
     fn default() -> Self {
-        Relatives { files: Vec::new(), holders: HashMap::new(), heirs: HashMap::new() }
+        RelatedClones { files: Vec::new(), holders: HashMap::new(), descendants: HashMap::new() }
     }
 }
 
-impl<'a, T: Copy> Relatives<'a, T> {
+impl<'a, T: Copy> RelatedClones<'a, T> {
     /// Among equals the file that was added first wins, so add them by [`age`].
     pub fn add(&mut self, file: T, chunks: &'a [ChunkLineage]) {
         let at = self.files.len();
@@ -49,7 +49,7 @@ impl<'a, T: Copy> Relatives<'a, T> {
         for chunk in chunks {
             self.holders.entry(chunk.chunk).or_insert(at);
             for ancestor in [chunk.parent, chunk.family].into_iter().filter(|id| *id != chunk.chunk) {
-                self.heirs.entry(ancestor).or_insert(at);
+                self.descendants.entry(ancestor).or_insert(at);
             }
         }
     }
@@ -59,7 +59,7 @@ impl<'a, T: Copy> Relatives<'a, T> {
         let mut votes: HashMap<usize, u64> = HashMap::new();
         for chunk in chunks {
             for id in [chunk.chunk, chunk.parent, chunk.family] {
-                for at in self.holders.get(&id).into_iter().chain(self.heirs.get(&id)) {
+                for at in self.holders.get(&id).into_iter().chain(self.descendants.get(&id)) {
                     *votes.entry(*at).or_default() += 1;
                 }
             }
@@ -93,9 +93,9 @@ mod tests {
     fn among_thousands_of_clones_a_file_finds_its_template_or_its_own_earlier_version() {
         let files: Vec<_> =
             [clone_with(&[])].into_iter().chain((1..3000).map(|n| clone_with(&[(0, 100 + n, 1)]))).collect();
-        let mut relatives = Relatives::default();
-        files.iter().enumerate().for_each(|(n, chunks)| relatives.add(n, chunks));
-        let nearest = |chunks: Vec<ChunkLineage>| relatives.nearest(&chunks).map(|(file, _)| file);
+        let mut related_clones = RelatedClones::default();
+        files.iter().enumerate().for_each(|(n, chunks)| related_clones.add(n, chunks));
+        let nearest = |chunks: Vec<ChunkLineage>| related_clones.nearest(&chunks).map(|(file, _)| file);
         assert_eq!(nearest(clone_with(&[])), Some(0));
         assert_eq!(nearest(clone_with(&[(0, 9000, 1), (5, 9001, 6)])), Some(0));
         assert_eq!(nearest(clone_with(&[(0, 2100, 1), (5, 9001, 6)])), Some(2000), "a clone of a clone");

@@ -16,7 +16,7 @@ use wire::{ClusterInfo, CsId, MdsId};
 
 const REGISTERED_WITHIN: Duration = Duration::from_secs(180);
 
-pub struct Roster {
+pub struct Membership {
     /// With the chunk servers that were removed.
     pub stat: Box<ClusterStat>,
     pub cluster_info: ClusterInfo,
@@ -26,12 +26,12 @@ pub struct Roster {
     pub policy: wire::attribute::Policy,
 }
 
-impl Roster {
-    pub fn ask(setup: &Setup) -> Outcome<Roster> {
-        Ok(Roster::through(&mut setup.context.link()?)?)
+impl Membership {
+    pub fn ask(setup: &Setup) -> Outcome<Membership> {
+        Ok(Membership::through(&mut setup.context.link()?)?)
     }
 
-    pub fn through(link: &mut MdsLink) -> admin::Result<Roster> {
+    pub fn through(link: &mut MdsLink) -> admin::Result<Membership> {
         // A new master shows running servers as down until they have registered, and those would be dropped undrained.
         let stat = wait_for(REGISTERED_WITHIN, || match link.ask(ask::ListServices) {
             Ok(stat) if is_provisional(&stat) => Err(admin::Error::NewMaster),
@@ -44,7 +44,7 @@ impl Roster {
             stat.default_policy.into()
         };
         let drives = drives::ask(link)?;
-        Ok(Roster { stat, cluster_info: link.cluster_info(), drives, rights, policy })
+        Ok(Membership { stat, cluster_info: link.cluster_info(), drives, rights, policy })
     }
 
     pub fn server(&self, cs: CsId) -> Result<&CsInfo, Refusal> {
