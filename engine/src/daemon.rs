@@ -194,7 +194,7 @@ fn run(args: &Args) -> Result<(), String> {
             check_memory_at = Instant::now() + CHECK_MEMORY_EVERY;
             follow_memory(&args.etc, &control, &mut caches, &running);
         }
-        manager.look(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
+        manager.check(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
         if !made && shard_marks(&args.dir, &control).all(|mark| mark.exists()) {
             let path = args.dir.join(MADE);
             ring::replace_file(&path, b"").map_err(shards::text::at(&path))?;

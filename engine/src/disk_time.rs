@@ -7,7 +7,7 @@ use shards::{TimerId, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use wire::turn::CopyTurn;
+use wire::time_slice::TimeSlice;
 
 /// The time between a shard's ticks.
 pub const TICK: Duration = Duration::from_millis(20);
@@ -49,9 +49,9 @@ impl Share {
 }
 
 /// For a piece for which no disk has told a time slice: beside clients, the copy gets only its share.
-pub fn untold_slice(clients_work: bool, round_trip: Duration) -> CopyTurn {
+pub fn untold_slice(clients_work: bool, round_trip: Duration) -> TimeSlice {
     let wait = if clients_work { LONGEST_PAUSE } else { Duration::ZERO };
-    CopyTurn { wait, piece: round_trip.min(LONGEST_TRIP) }
+    TimeSlice { wait, piece: round_trip.min(LONGEST_TRIP) }
 }
 
 /// When one copy may begin its pieces. Each answer brings a time slice for another piece, and a disk with time to spare gives
@@ -86,7 +86,7 @@ impl TimeSlices {
     }
 
     /// `at_once`: how many pieces the copy can have in flight.
-    pub fn answered(&mut self, slice: CopyTurn, at_once: usize, now: Timestamp) {
+    pub fn answered(&mut self, slice: TimeSlice, at_once: usize, now: Timestamp) {
         // A disk tells no longer wait than the longest pause, so only fewer time slices can lower the rate further.
         if slice.wait >= LONGEST_PAUSE / 2 {
             self.given.clear();
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(slices.next(SHARE, 0, NOW), NOW);
         slices.begin(NOW);
         assert_eq!(slices.next(SHARE, 1, NOW), NEVER, "nothing is known of the disk");
-        slices.answered(CopyTurn { wait, piece: PIECE }, 4, NOW);
+        slices.answered(TimeSlice { wait, piece: PIECE }, 4, NOW);
         slices
     }
 

@@ -58,9 +58,9 @@ use accepted::{Connections, Sender};
 pub use heartbeats::HeartbeatBoard;
 use peers::{LinkEvent, Links};
 use session::{Session, SessionEvent};
-use shards::sorted::SortedSet;
 use shards::{ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -326,7 +326,7 @@ impl CsShard {
     }
 
     /// Leases under which no more writes are taken; for checkers in tests.
-    pub fn revoked(&self) -> SortedSet<wire::LeaseId> {
+    pub fn revoked(&self) -> BTreeSet<wire::LeaseId> {
         self.replication.revoked()
     }
 

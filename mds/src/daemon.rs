@@ -130,7 +130,7 @@ fn run(args: &Args, control: MdsControl) -> Result<(), String> {
     while !shard.is_finished() {
         has_read_log = has_read_log || metrics::asking(ANSWER_WITHIN, &ask).is_some();
         let pulse = shard.pulse();
-        manager.look(&[Pulse { serves: pulse.serves && has_read_log, ..pulse }]);
+        manager.check(&[Pulse { serves: pulse.serves && has_read_log, ..pulse }]);
         if looked_at.elapsed() >= LOOK_AFTER_MDNS {
             looked_at = Instant::now();
             match &mut published {

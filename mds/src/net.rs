@@ -23,8 +23,8 @@ mod relays;
 
 use self::relays::Relays;
 use crate::master::cluster::access::{Caller, Sender};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::{Credentials, Member, PasswordDigest};
@@ -190,19 +190,19 @@ pub struct Net {
     credentials: Credentials,
     me: MdsId,
     generation: u64,
-    conns: SortedMap<ConnId, Conn>,
+    conns: BTreeMap<ConnId, Conn>,
     /// Accepted connections whose other end still has to prove who it is, the oldest first.
-    strangers: SortedSet<(Timestamp, ConnId)>,
-    lines: SortedMap<MdsId, Line>,
+    strangers: BTreeSet<(Timestamp, ConnId)>,
+    lines: BTreeMap<MdsId, Line>,
     /// What this server relays to the master, and those of `conns` that others relay to this one.
     relays: Relays,
-    relayed: SortedMap<ConnId, Via>,
+    relayed: BTreeMap<ConnId, Via>,
     /// When a line, or an attempt to open one, last failed.
     line_lost_at: Timestamp,
     rules: Rules,
     roll: Roll,
     /// Nodes that have connected or shown newer keys since [`Net::take_shown`].
-    shown: SortedMap<NodeId, Member>,
+    shown: BTreeMap<NodeId, Member>,
     /// Another server encrypts already: its log is ahead of this one's.
     others_encrypt: bool,
     /// The password with which nodes join.
@@ -250,8 +250,8 @@ impl Net {
     /// those that are `leaving`.
     pub fn set_members(
         &mut self,
-        members: &SortedMap<MdsId, SocketAddr>,
-        leaving: &SortedSet<MdsId>,
+        members: &BTreeMap<MdsId, SocketAddr>,
+        leaving: &BTreeSet<MdsId>,
         io: &mut dyn Io,
     ) {
         let wanted = |id: &MdsId, line: &Line| members.get(id) == Some(&line.addr) || leaving.contains(id);
@@ -981,8 +981,8 @@ impl Net {
     }
 
     /// The number of connections of each node, and the oldest generation of keys that one of them knows.
-    pub fn connections(&self) -> SortedMap<NodeId, (u32, u32)> {
-        let mut nodes = SortedMap::new();
+    pub fn connections(&self) -> BTreeMap<NodeId, (u32, u32)> {
+        let mut nodes = BTreeMap::new();
         for member in self.conns.values().filter_map(|c| c.member) {
             let (count, oldest) = nodes.entry(member.node).or_insert((0, member.generation));
             (*count, *oldest) = (*count + 1, member.generation.min(*oldest));
@@ -1026,7 +1026,7 @@ impl Roll {
     }
 }
 
-fn channel(relayed: &SortedMap<ConnId, Via>, conn: ConnId, io: &dyn Io) -> Channel {
+fn channel(relayed: &BTreeMap<ConnId, Via>, conn: ConnId, io: &dyn Io) -> Channel {
     relayed.get(&conn).map_or_else(|| io.channel(conn), |via| via.from.channel())
 }
 

@@ -29,7 +29,7 @@ pub use ::host::{
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, PushInPlace, RawFrame, Segments, TimerId, Timestamp, count, fields,
-    is_zero, mutant, node, numbers, plural, plural_as, prefetch, share_free_buffers, slow_assert, sorted,
+    is_zero, mutant, node, numbers, plural, plural_as, prefetch, share_free_buffers, slow_assert,
 };
 pub use journal;
 #[cfg(feature = "sim")]

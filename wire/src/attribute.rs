@@ -6,7 +6,7 @@ use host::input;
 /// The name of [`Policy::per_domain`]. A [`ReplicaPolicy`] can't carry it, so clients read it among a file's properties.
 pub const PER_DOMAIN: &str = "per-domain";
 
-pub(crate) const UNKNOWN: &str = "attributes are replicas, tier, failure-domain and chunk-size";
+const UNKNOWN: &str = "attributes are replicas, tier, failure-domain and chunk-size";
 
 /// All attributes that say where the data of a file is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

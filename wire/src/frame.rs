@@ -65,9 +65,9 @@ pub mod flags {
     pub const BASE_MAP: u16 = 2048;
     /// Stored: this shard holds writes back to the rate of its write-back, which is no fault.
     pub const THROTTLES: u16 = 4096;
-    /// Stored, Fetched, in answer to a request with FILL: the offset is a [`crate::turn::CopyTurn`].
-    pub const TURN: u16 = 1 << 13;
-    /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise.
+    /// Stored, Fetched, in answer to a request with FILL: the offset is a [`crate::time_slice::TimeSlice`].
+    pub const TIME_SLICE: u16 = 1 << 13;
+    /// Forward, ForwardDiscard, NoOp: the receiver may lack earlier writes, so its version does not rise.
     pub const PARTIAL: u16 = 1 << 14;
     /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one.
     pub const HOLDINGS: u16 = 1 << 15;
@@ -108,7 +108,7 @@ pub enum Kind {
     /// request, chunk, epoch and offset of that Forward; the announcement has the checksums.
     Pass = 38,
     /// A write of no blocks: the secondary records its sequence durably, and answers with Stored.
-    Stamp = 39,
+    NoOp = 39,
     /// Any replica to any other: asks for blocks. Fetched has the blocks, with [`crate::BlockCrc::GONE`] for those that
     /// are unreadable there, and the replica's epoch, last sequence and watermark.
     Fetch = 40, Fetched = 41,

@@ -1,6 +1,5 @@
 //! What the stored data of releases before the last one needs. No program speaks to those releases.
 
-use crate::attribute::{Attribute, PER_DOMAIN, UNKNOWN};
 use crate::level::OLDEST_RELEASE;
 use crate::{ClusterId, FeatureLevel};
 use sha2::{Digest, Sha256};
@@ -41,16 +40,6 @@ fn both_ways(cluster: &str) -> String {
          --finalize', and then install this release. Or stop the whole cluster, and run 'pstorage -c {cluster} upgrade \
          --offline' on each host"
     )
-}
-
-impl Attribute {
-    /// As [`Attribute::parse`], for a log entry that was applied at this level.
-    pub fn parse_at(level: FeatureLevel, name: &str, value: &str) -> Result<Attribute, String> {
-        if name == PER_DOMAIN && level <= FeatureLevel::L8 {
-            return Err(format!("{name}={value}: {UNKNOWN}"));
-        }
-        Attribute::parse(name, value)
-    }
 }
 
 impl ClusterId {

@@ -8,10 +8,9 @@
 
 mod features;
 mod messages;
-mod variants;
 
 pub use features::{Feature, MissingFeature};
-pub use variants::Leveled;
+pub use messages::Leveled;
 
 use crate::mds_api::{MdsReply, MdsRequest};
 use crate::{Frame, Head, Kind, Status, flags};

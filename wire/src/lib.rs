@@ -43,10 +43,10 @@ pub mod rights;
 pub mod schedule;
 pub mod space;
 pub mod status;
+pub mod time_slice;
 pub mod token;
 pub mod trace;
 pub mod tries;
-pub mod turn;
 pub mod usage;
 
 pub use data::{BlockCrc, BlockCrcs, DataMeta, Grant, Prepared, Replica, Role, TailEntry};

@@ -7,7 +7,7 @@
 use super::Version;
 use super::table::{Entry, PAGE_SLOTS};
 use shards::numbers::ByNumber;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SlotIndex(pub u32);
@@ -55,7 +55,7 @@ pub(super) struct Places {
     by_unit: ByNumber<u32, u32>,
     empty: Vec<u32>,
     given_up: usize,
-    dirty: SortedSet<u64>,
+    dirty: BTreeSet<u64>,
     /// The page behind the last one that was written.
     next_dirty: u64,
     /// Clock hand: the last slot examined for replacement.
@@ -70,7 +70,7 @@ impl Places {
             by_unit: ByNumber::default(),
             empty: (0..slots as u32).rev().collect(),
             given_up: 0,
-            dirty: SortedSet::new(),
+            dirty: BTreeSet::new(),
             next_dirty: 0,
             hand: 0,
             blocks: 0,

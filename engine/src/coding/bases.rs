@@ -7,7 +7,7 @@ use super::calls::{Answer, Calls, Waiter};
 use super::gather::Gathers;
 use super::table::Table;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::coding::{Base, CodingReport, PlacedBase};
@@ -59,7 +59,7 @@ struct Known {
 }
 
 #[derive(Default)]
-pub(super) struct Bases(SortedMap<ChunkId, Known>);
+pub(super) struct Bases(BTreeMap<ChunkId, Known>);
 
 impl Bases {
     /// The base of a chunk, with its table if that is needed. `None`: the waiter is answered when it should ask again.

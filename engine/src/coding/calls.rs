@@ -5,9 +5,8 @@
 use super::stats::CodingStats;
 use crate::replication::done_kind;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -146,7 +145,7 @@ pub(super) struct Calls {
     pub stats: CodingStats,
     last_id: u64,
     open: ByNumber<u64, Call>,
-    avoided_until: SortedMap<SocketAddr, Timestamp>,
+    avoided_until: BTreeMap<SocketAddr, Timestamp>,
     actions: VecDeque<Action>,
     answers: VecDeque<(Waiter, Answer)>,
 }

@@ -8,8 +8,8 @@ use super::calls::{Answer, Blocks, Calls, Waiter, bytes_of, head_for};
 use super::table::Table;
 use erasure::Code;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{BufMut, Timestamp};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,9 +52,9 @@ struct Gather {
 
 #[derive(Default)]
 pub(super) struct Gathers {
-    open: SortedMap<u64, Gather>,
-    reported_at: SortedMap<ChunkId, Timestamp>,
-    codes: SortedMap<Encoding, Code>,
+    open: BTreeMap<u64, Gather>,
+    reported_at: BTreeMap<ChunkId, Timestamp>,
+    codes: BTreeMap<Encoding, Code>,
 }
 
 impl Gathers {

@@ -17,15 +17,15 @@ use super::seal::Seal;
 use super::stats::{CodingStats, JobStep};
 use super::table::Table;
 use crate::disk_time::Share;
-use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::coding::{BlockSet, CodingReport, Conversion, JobEnd, PlacedBase, Span};
 use wire::extents::Listing;
-use wire::turn::CopyTurn;
+use wire::time_slice::TimeSlice;
 use wire::{ChunkId, DataMeta, Epoch, Frame, Kind, LeaseId, Status, flags};
 
 /// A job rests for this long after a request for a fork of its chunk. The master repeats that request sooner.
@@ -247,7 +247,7 @@ struct Job {
 
 #[derive(Default)]
 pub(super) struct Jobs {
-    by_subject: SortedMap<ChunkId, Job>,
+    by_subject: BTreeMap<ChunkId, Job>,
     pub pace: Pace,
 }
 
@@ -331,7 +331,7 @@ impl Jobs {
         }
     }
 
-    pub fn told_by_source(&mut self, subject: ChunkId, slice: CopyTurn, now: Timestamp) {
+    pub fn told_by_source(&mut self, subject: ChunkId, slice: TimeSlice, now: Timestamp) {
         if let Some(job) = self.by_subject.get_mut(&subject) {
             job.pace.told_there(slice, now);
         }
@@ -388,7 +388,7 @@ impl Jobs {
         let Activity::Waiting { piece_began, bytes, answers } = &mut job.activity else {
             unreachable!("a job rests before all its calls are answered")
         };
-        if let Some(slice) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head)) {
+        if let Some(slice) = answer.as_ref().ok().and_then(|frame| TimeSlice::of(&frame.head)) {
             job.pace.told_here(slice, tools.calls.now);
         }
         answers[part] = Some(answer);

@@ -43,7 +43,7 @@ use reads::Reads;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::coding::{Conversion, PlacedBase};
-use wire::turn::CopyTurn;
+use wire::time_slice::TimeSlice;
 use wire::{ChunkId, Epoch, Frame, Head};
 
 #[derive(Default)]
@@ -187,7 +187,7 @@ impl Coding {
                 }
                 Some((Waiter::Table { chunk }, answer)) => bases.on_table(calls, chunk, answer),
                 Some((Waiter::Gather { id, fragment }, answer)) => {
-                    if let Some(slice) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head))
+                    if let Some(slice) = answer.as_ref().ok().and_then(|frame| TimeSlice::of(&frame.head))
                         && let Some(subject) = gathers.job_of(id)
                     {
                         jobs.told_by_source(subject, slice, now);

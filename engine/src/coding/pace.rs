@@ -5,7 +5,7 @@
 use crate::disk_time::{Alarm, NEVER, Share, TimeSlices, untold_slice};
 use shards::Timestamp;
 use std::time::Duration;
-use wire::turn::CopyTurn;
+use wire::time_slice::TimeSlice;
 
 /// While clients are active, a piece is followed by a pause of this many times its duration.
 const PAUSE_FACTOR: u32 = 24;
@@ -32,20 +32,20 @@ impl JobPace {
         JobPace { share, ..JobPace::default() }
     }
 
-    pub fn told_here(&mut self, slice: CopyTurn, now: Timestamp) {
+    pub fn told_here(&mut self, slice: TimeSlice, now: Timestamp) {
         self.slice = self.slice.max(Some(now.after(slice.wait)));
         self.cost_here += slice.piece;
     }
 
-    pub fn told_there(&mut self, slice: CopyTurn, now: Timestamp) {
+    pub fn told_there(&mut self, slice: TimeSlice, now: Timestamp) {
         self.slice = self.slice.max(Some(now.after(slice.wait)));
         self.cost_there = self.cost_there.max(slice.piece);
     }
 
     /// The time slice that suits all disks of the piece.
-    fn take_told(&mut self, now: Timestamp) -> Option<CopyTurn> {
+    fn take_told(&mut self, now: Timestamp) -> Option<TimeSlice> {
         let piece = std::mem::take(&mut self.cost_here).max(std::mem::take(&mut self.cost_there));
-        self.slice.take().map(|slice| CopyTurn { wait: slice.since(now), piece })
+        self.slice.take().map(|slice| TimeSlice { wait: slice.since(now), piece })
     }
 }
 
@@ -106,8 +106,8 @@ mod tests {
         pace.clients_work(BEGAN);
         job.slices.begin(BEGAN);
         if let Some(wait) = wait {
-            job.told_there(CopyTurn { wait, piece: 4 * MS }, ended);
-            (0..2).for_each(|_| job.told_here(CopyTurn { wait: Duration::ZERO, piece: 3 * MS }, ended));
+            job.told_there(TimeSlice { wait, piece: 4 * MS }, ended);
+            (0..2).for_each(|_| job.told_here(TimeSlice { wait: Duration::ZERO, piece: 3 * MS }, ended));
         }
         pace.piece_ended(&mut job, BEGAN, 0, ended);
         (0..1000).find(|ms| pace.may_begin(&job, true, ended.after(MS * *ms)))

@@ -181,7 +181,7 @@ mod tests {
             CommitNote,
             CommitNotes,
             Pass,
-            Stamp,
+            NoOp,
             Fetch,
             Share,
             PutFragment,

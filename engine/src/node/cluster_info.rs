@@ -9,8 +9,8 @@ use super::peers::LinkEvent;
 use crate::control::{CLUSTER_INFO_FILE, add_shard_record, cluster_info_text};
 use crate::legacy;
 use crate::replication::LossPolicy;
-use shards::sorted::SortedSet;
 use shards::{ConnId, Io, OpId};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use wire::ClusterInfo;
 use wire::hello::check_protocol;
@@ -26,7 +26,7 @@ pub(super) struct InfoRecord {
     /// The session on which the master was told of `recorded`.
     confirmed_on: Option<ConnId>,
     /// Metadata servers that have proved to be of another cluster of the same name.
-    foreign: SortedSet<SocketAddr>,
+    foreign: BTreeSet<SocketAddr>,
 }
 
 impl CsShard {

@@ -8,8 +8,8 @@
 use shards::mutant::{Mutant, on};
 use shards::node::TcpCounts;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedMap;
 use shards::{ConnId, Io, Timestamp};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::progress::{MAX_OVERDUE, PeerLoss};
@@ -28,7 +28,7 @@ pub(super) struct LossWatch {
     /// The counts of the last sweep, and of this one.
     earlier: ByNumber<ConnId, TcpCounts>,
     latest: ByNumber<ConnId, TcpCounts>,
-    by_peer: SortedMap<IpAddr, PeerLoss>,
+    by_peer: BTreeMap<IpAddr, PeerLoss>,
 }
 
 impl LossWatch {

@@ -5,9 +5,8 @@ use super::RETRY_EVERY;
 use super::heartbeats::Rounds;
 use crate::store::Store;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Io, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsReply, CsRequest, ShardHeartbeat};
@@ -107,7 +106,7 @@ pub(super) struct Session {
     journals_unanswered: u32,
     next_request: u64,
     /// Unanswered, by request id.
-    pending: SortedMap<u64, CsRequest>,
+    pending: BTreeMap<u64, CsRequest>,
     /// When the registrations and heartbeats without an answer were sent.
     asked_at: VecDeque<Timestamp>,
     /// Chunks that are yet to be reported, and whether the last report has no answer yet.

@@ -21,7 +21,7 @@ use shards::mutant::{Mutant, on};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::turn::CopyTurn;
+use wire::time_slice::TimeSlice;
 use wire::{BLOCK_BYTES, ChunkId, CsId, Head, Prepared, Role, Sequence, TailEntry};
 
 /// How a learner is backfilled.
@@ -282,7 +282,7 @@ impl Backfill {
     /// A learner has stored a piece.
     #[cold]
     pub fn answered(&mut self, answer: &Head, now: Timestamp) {
-        let Some(slice) = CopyTurn::of(answer) else { return };
+        let Some(slice) = TimeSlice::of(answer) else { return };
         self.slices.iter_mut().for_each(|slices| slices.answered(slice, COPIES_AT_ONCE, now));
     }
 

@@ -16,8 +16,8 @@ use super::written::Written;
 use crate::handle::ChunkHandle;
 use crate::store::{Store, StoreError};
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{Io, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::{ChunkId, CsId, Epoch, Head, flags};
@@ -44,17 +44,17 @@ pub(super) struct Agenda {
     /// At the next tick: their secondaries were not sent the new watermark.
     pub watermarks: Vec<ChunkHandle>,
     /// After each event: their activation has all its answers, and may wait for the store to fall quiet.
-    pub prepared: SortedSet<ChunkId>,
+    pub prepared: BTreeSet<ChunkId>,
     /// After each event: their backfill waits for the pace.
-    pub paced: SortedSet<ChunkId>,
+    pub paced: BTreeSet<ChunkId>,
 }
 
 /// What is known of other shards.
 #[derive(Default)]
 pub(super) struct PeerHealth {
-    pub down: SortedSet<SocketAddr>,
+    pub down: BTreeSet<SocketAddr>,
     /// When each has last refused new data for lack of space.
-    pub full: SortedMap<SocketAddr, Timestamp>,
+    pub full: BTreeMap<SocketAddr, Timestamp>,
 }
 
 pub(super) struct Context<'a> {

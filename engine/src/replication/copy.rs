@@ -131,7 +131,7 @@ fn gone_blocks(first: u32, crcs: &BlockCrcs) -> Vec<Range<u32>> {
 /// were sent.
 pub(super) fn start_no_op(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, backfill: &Backfill) {
     let waiting = set.peers(cx.rules.me);
-    let mut head = head_for(Kind::Stamp, cx.out.next_forward(), set, &(0..0));
+    let mut head = head_for(Kind::NoOp, cx.out.next_forward(), set, &(0..0));
     let flight = Flight {
         forward: head.request,
         blocks: 0..0,

@@ -12,7 +12,7 @@
 //! | any | none | the replica is in sync again, or is deleted |
 
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ChunkId;
 
@@ -49,7 +49,7 @@ pub(super) enum Report {
 
 #[derive(Default)]
 pub(super) struct Damaged {
-    chunks: SortedMap<ChunkId, Damage>,
+    chunks: BTreeMap<ChunkId, Damage>,
     /// The start of the current period, in which each kept replica is reported once at most.
     period: Timestamp,
 }

@@ -9,7 +9,7 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::Purpose;
 use crate::store::{ChunkInfo, StoreError};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::{ChunkId, Epoch, Sequence};
 
 /// A fork that was requested but does not exist yet.
@@ -32,7 +32,7 @@ enum Stage {
 
 /// By their future ids.
 #[derive(Default)]
-pub(super) struct Forks(SortedMap<ChunkId, Fork>);
+pub(super) struct Forks(BTreeMap<ChunkId, Fork>);
 
 impl Forks {
     pub fn is_empty(&self) -> bool {

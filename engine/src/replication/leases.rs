@@ -2,8 +2,7 @@
 
 use shards::Timestamp;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use wire::LeaseId;
 use wire::cs_api::MOST_REVOKED;
@@ -49,7 +48,7 @@ impl Leases {
         lease < self.first || self.revoked.contains_key(&lease)
     }
 
-    pub fn revoked(&self) -> SortedSet<LeaseId> {
+    pub fn revoked(&self) -> BTreeSet<LeaseId> {
         self.in_order.iter().copied().collect()
     }
 

@@ -90,10 +90,10 @@ use pace::Pace;
 use prepare::OF_ACTIVATION;
 use primary::Primary;
 use secondary::Follower;
-use shards::sorted::SortedSet;
 use shards::{ConnId, Io, Timestamp};
 use slow::SlowWatch;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 use traces::Traces;
@@ -260,7 +260,7 @@ impl Replication {
         self.out.has_actions()
     }
 
-    pub fn revoked(&self) -> SortedSet<LeaseId> {
+    pub fn revoked(&self) -> BTreeSet<LeaseId> {
         self.leases.revoked()
     }
 
@@ -318,7 +318,7 @@ impl Replication {
     }
 
     /// Peers to which waiting requests need a connection.
-    pub fn wanted_peers(&self) -> SortedSet<SocketAddr> {
+    pub fn wanted_peers(&self) -> BTreeSet<SocketAddr> {
         self.chunks
             .busy(&self.agenda)
             .filter(|p| p.load() > 0)
@@ -357,7 +357,7 @@ impl Replication {
                 fragments::on_request(cx, conn, frame)
             }
             Kind::Write | Kind::Read | Kind::Discard => on_client(cx, chunks, conn, frame),
-            Kind::Forward | Kind::ForwardDiscard | Kind::Stamp | Kind::Share => {
+            Kind::Forward | Kind::ForwardDiscard | Kind::NoOp | Kind::Share => {
                 self.follower.on_forward(cx, chunks, conn, frame)
             }
             Kind::Pass => {
@@ -504,7 +504,7 @@ impl Replication {
                 cx.verify.report_refused(set.chunk);
             }
         }
-        let told: SortedSet<ChunkId> = sets.iter().map(|set| set.chunk).collect();
+        let told: BTreeSet<ChunkId> = sets.iter().map(|set| set.chunk).collect();
         let gone: Vec<ChunkId> = asked.iter().copied().filter(|chunk| !told.contains(chunk)).collect();
         self.delete(&gone, store, io);
         self.follower.sets_told(context!(self, store, io), &mut self.chunks, asked, &gone);

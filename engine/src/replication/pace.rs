@@ -7,7 +7,7 @@ use crate::ranges::COPY_BLOCKS;
 use shards::mutant::{Mutant, on};
 use shards::{Io, Timestamp};
 use std::time::Duration;
-use wire::turn::CopyTurn;
+use wire::time_slice::TimeSlice;
 use wire::{BLOCK_BYTES, MAX_IO_BYTES};
 
 /// Unused budget is kept for this long.
@@ -211,19 +211,19 @@ impl Pace {
 
     /// A piece that was asked of this disk has ended. The time slices of all copies follow one another, so their pieces come
     /// one by one, at the rate that fills the time which clients leave.
-    pub fn give_slice(&mut self, began: Timestamp, load: DiskLoad, now: Timestamp) -> CopyTurn {
+    pub fn give_slice(&mut self, began: Timestamp, load: DiskLoad, now: Timestamp) -> TimeSlice {
         self.piece_ended(began, now);
         let piece = self.piece();
         let has_clients = self.has_clients(now);
         let depth = load.depth(has_clients);
         let time = match has_clients {
             true => piece * 100 / (self.free_percent().max(1) * depth as u32),
-            false if load.pieces < depth => return CopyTurn { wait: Duration::ZERO, piece },
+            false if load.pieces < depth => return TimeSlice { wait: Duration::ZERO, piece },
             false => piece,
         };
         // A growing queue shows that pieces take longer than they are counted. Two may merely wait for one flush.
         let crowding = 1 + load.pieces / (depth + 2);
-        CopyTurn { wait: self.disk.book(time * crowding as u32, now), piece }
+        TimeSlice { wait: self.disk.book(time * crowding as u32, now), piece }
     }
 }
 

@@ -14,9 +14,8 @@
 use crate::ranges::{merged, overlaps};
 use crate::store::LOST;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -128,7 +127,7 @@ pub(super) trait Surroundings {
 
 #[derive(Default)]
 pub(super) struct Repairs {
-    jobs: SortedMap<ChunkId, Job>,
+    jobs: BTreeMap<ChunkId, Job>,
     /// Jobs that wait for their turn. An entry whose job has ended or is running is skipped.
     urgent: VecDeque<ChunkId>,
     scans: VecDeque<ChunkId>,

@@ -16,8 +16,8 @@ use super::{BLOCK, sharing, status_of};
 use crate::handle::ChunkHandle;
 use crate::store::{DiscardOp, StoreError, WriteOp, WriteVersion};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Timestamp};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::data::{CommitNote, Prepared4, first_mismatch};
 use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared, Sequence, Status, encode, flags};
@@ -32,7 +32,7 @@ pub(super) struct Follower {
     /// Prepares whose epoch is durable, and which wait until nothing is in flight on the chunk.
     awaiting_quiet: Vec<(ConnId, Head)>,
     /// Chunks that a primary took for new although they are not. Its writes are refused until it sends a Prepare.
-    mistaken_for_new: SortedSet<ChunkId>,
+    mistaken_for_new: BTreeSet<ChunkId>,
 }
 
 impl Follower {
@@ -69,7 +69,7 @@ impl Follower {
         if head.kind == Kind::Share {
             return sharing::on_offer(cx, conn, head, &meta);
         }
-        if head.kind == Kind::Stamp {
+        if head.kind == Kind::NoOp {
             let is_partial = head.has(flags::PARTIAL);
             let version = WriteVersion {
                 epoch: head.epoch,

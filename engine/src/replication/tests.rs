@@ -9,7 +9,7 @@ use crate::store::Ticket;
 use crate::store::{CHECK_DISK_EVERY, DISK_RESERVE_BYTES, EXTENT_BLOCKS, StoreConfig};
 use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -123,7 +123,7 @@ struct Bench {
     /// The sequence that the client's reads name as acknowledged.
     acknowledged: Sequence,
     /// Nothing reaches these.
-    away: SortedSet<usize>,
+    away: BTreeSet<usize>,
     /// Without them, each request for the blocks of a repair fails.
     has_donors: bool,
     /// Frames that may still be delivered.
@@ -169,7 +169,7 @@ impl Bench {
             below_since: None,
             lease: LeaseId(1),
             acknowledged: Sequence(0),
-            away: SortedSet::new(),
+            away: BTreeSet::new(),
             has_donors: true,
             frames_left: usize::MAX,
             late_line: None,

@@ -18,8 +18,8 @@ use super::{BLOCK, status_of};
 use crate::scrub::{Piece, Scrubbed, Verified};
 use crate::store::{DiscardOp, Done, Store, StoreError, WriteOp, WriteVersion};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Io, Timestamp};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::compare::Version;
@@ -43,7 +43,7 @@ struct View<'a> {
     me: CsId,
     chunks: &'a Chunks,
     store: &'a Store,
-    ancestors: &'a SortedMap<ChunkId, Vec<Ancestor>>,
+    ancestors: &'a BTreeMap<ChunkId, Vec<Ancestor>>,
 }
 
 impl Surroundings for View<'_> {
@@ -67,7 +67,7 @@ pub(super) struct Verify {
     repairs: Repairs,
     damaged: Damaged,
     /// For damaged forks: the further donors that the metadata service has named.
-    ancestors: SortedMap<ChunkId, Vec<Ancestor>>,
+    ancestors: BTreeMap<ChunkId, Vec<Ancestor>>,
     scrubbed: Vec<(Piece, Scrubbed)>,
 }
 
@@ -77,7 +77,7 @@ impl Verify {
         Verify {
             repairs: Repairs::new(first_request),
             damaged: Damaged::default(),
-            ancestors: SortedMap::new(),
+            ancestors: BTreeMap::new(),
             scrubbed: Vec::new(),
         }
     }

@@ -13,8 +13,8 @@ use super::pages::{MapPage, Place};
 use super::space::Space;
 use super::{DEFRAG_TIMER, EXTENT_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, bits};
 use shards::Timestamp;
-use shards::sorted::SortedSet;
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::ChunkId;
 
@@ -72,8 +72,8 @@ impl Room {
 
 #[derive(Default)]
 pub(super) struct Defrag {
-    to_merge: SortedSet<PageId>,
-    to_relocate: SortedSet<PageId>,
+    to_merge: BTreeSet<PageId>,
+    to_relocate: BTreeSet<PageId>,
     /// The chunk at which the scan goes on.
     scan: Option<ChunkId>,
     /// The next one begins no sooner.

@@ -24,7 +24,7 @@ use super::*;
 use crate::cache::CacheConfig;
 use shards::Durability;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use wire::BlockCrc;
 use wire::data::block_crcs;
@@ -298,8 +298,8 @@ impl Bench {
         if self.store.writeback.is_behind() {
             self.apply();
         }
-        let (mut named, mut bases): (SortedMap<u32, u16>, SortedMap<u32, u16>) = Default::default();
-        let mut pairs = SortedSet::new();
+        let (mut named, mut bases): (BTreeMap<u32, u16>, BTreeMap<u32, u16>) = Default::default();
+        let mut pairs = BTreeSet::new();
         let mut shared_extents = 0;
         let chunks = self.store.chunks.iter();
         for id in chunks.flat_map(|(id, c)| bits(c.exists).map(move |n| (id, n))).collect::<Vec<_>>() {
@@ -361,9 +361,9 @@ impl Bench {
             chunks.iter().flat_map(|(id, c)| bits(c.exists).map(move |n| Stored::of(chunks, (id, n))));
         let of_page =
             |page: Stored| page.offset.map(|at| at / pages::PAIR_BYTES as u64).into_iter().chain([page.pair]);
-        let needed: SortedSet<u64> = pages.flat_map(of_page).collect();
+        let needed: BTreeSet<u64> = pages.flat_map(of_page).collect();
         let taken = std::iter::successors(chunks.pool.next_taken(0), |pair| chunks.pool.next_taken(pair + 1));
-        assert_eq!(taken.collect::<SortedSet<_>>(), needed, "seed {seed}: pairs of `maps`");
+        assert_eq!(taken.collect::<BTreeSet<_>>(), needed, "seed {seed}: pairs of `maps`");
     }
 
     /// The pair of `maps` that has the block of a chunk's first map page.

@@ -16,8 +16,8 @@ use super::write::{pieces, whole_extents};
 use super::writeback::{CHECKPOINT_TIME, Meter};
 use super::{PAGE_BLOCKS, THROTTLE_TIMER, has_bit};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{Io, Timestamp};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 use wire::{BLOCK_BYTES, LeaseId};
@@ -111,9 +111,9 @@ pub(super) struct Throttle {
     /// The virtual time: how much of the disk's time a file has got that was always waiting.
     share: Duration,
     /// The virtual time at which each file's next write starts.
-    charged: SortedMap<LeaseId, Duration>,
+    charged: BTreeMap<LeaseId, Duration>,
     /// The costs of the held writes, by their start and their id among the suspended requests.
-    held: SortedMap<(Duration, u64), Duration>,
+    held: BTreeMap<(Duration, u64), Duration>,
     is_timer_set: bool,
     throttles_until: Timestamp,
 }

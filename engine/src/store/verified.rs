@@ -8,7 +8,7 @@
 
 use super::{EXTENT_BLOCKS, EXTENT_BYTES};
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::BLOCK_BYTES;
 
@@ -29,7 +29,7 @@ pub enum Pass {
 #[derive(Default)]
 struct Marks {
     /// A bit for each block of each extent, in pages.
-    pages: SortedMap<u64, Box<[u16; PAGE_EXTENTS as usize]>>,
+    pages: BTreeMap<u64, Box<[u16; PAGE_EXTENTS as usize]>>,
     used_at: Timestamp,
 }
 
@@ -47,9 +47,9 @@ impl Marks {
 
 #[derive(Default)]
 pub(super) struct Verified {
-    passes: SortedMap<Pass, Marks>,
+    passes: BTreeMap<Pass, Marks>,
     /// The offsets of the shared blocks that each read in progress verifies.
-    reading: SortedMap<u64, (Pass, Vec<u64>)>,
+    reading: BTreeMap<u64, (Pass, Vec<u64>)>,
     skipped_bytes: u64,
 }
 

@@ -8,10 +8,9 @@ use super::holder::{Goal, Holder};
 use super::keys::Recipients;
 use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::config;
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, Timestamp};
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::CsId;
@@ -31,13 +30,13 @@ pub type Commands = Vec<(ConnId, ArchiveCommand)>;
 #[derive(Default)]
 pub struct Archiver {
     /// The servers whose first shard is registered.
-    servers: SortedMap<CsId, Holder>,
+    servers: BTreeMap<CsId, Holder>,
     /// When the first of them came.
     first_came_at: Timestamp,
     /// Those that are to hold a copy. Empty until the servers have had time to register with a new master.
     chosen: Vec<CsId>,
     /// Those that get the log, or a snapshot.
-    active: SortedSet<CsId>,
+    active: BTreeSet<CsId>,
     choose_at: Timestamp,
     recipients: [u8; 16],
     archived: u64,
@@ -81,7 +80,7 @@ impl Archiver {
     /// `views`: all servers of the cluster. `in_grace`: some may not have found this new master yet.
     pub fn tick(
         &mut self,
-        views: &SortedMap<CsId, CsView>,
+        views: &BTreeMap<CsId, CsView>,
         in_grace: bool,
         source: Source<'_>,
         io: &mut dyn Io,
@@ -115,7 +114,7 @@ impl Archiver {
         &mut self,
         (cs, conn): (CsId, ConnId),
         reply: ArchiveReply,
-        views: &SortedMap<CsId, CsView>,
+        views: &BTreeMap<CsId, CsView>,
         source: Source<'_>,
         io: &mut dyn Io,
     ) -> Commands {
@@ -162,7 +161,7 @@ impl Archiver {
 
     /// Spreads the copies over the failure domains and away from the metadata servers, whose loss they must survive.
     /// Otherwise they stay where they are.
-    fn choose(&mut self, views: &SortedMap<CsId, CsView>, source: Source<'_>, now: Timestamp) {
+    fn choose(&mut self, views: &BTreeMap<CsId, CsView>, source: Source<'_>, now: Timestamp) {
         use FailureDomain::{Host, Rack, Room, Row};
         let usable = self.servers.iter().filter(|(_, holder)| holder.is_usable(now));
         let mut candidates: Vec<_> =
@@ -187,7 +186,7 @@ impl Archiver {
     }
 
     /// Brings `archived` up to date.
-    fn count(&mut self, views: &SortedMap<CsId, CsView>, source: Source<'_>) {
+    fn count(&mut self, views: &BTreeMap<CsId, CsView>, source: Source<'_>) {
         let host = |cs: &CsId| views.get(cs).map(|view| view.host_id);
         let possible: Vec<CsId> = match self.chosen.is_empty() {
             true => views.keys().copied().collect(),
@@ -198,7 +197,7 @@ impl Archiver {
         let mut copies: Vec<_> =
             self.active.iter().filter_map(|cs| Some((self.stored(cs)?, host(cs)))).collect();
         copies.sort_unstable_by(|a, b| b.cmp(a));
-        let mut hosts = SortedSet::new();
+        let mut hosts = BTreeSet::new();
         copies.retain(|(_, host)| !has_hosts || hosts.insert(*host));
         self.archived = self.archived.max(copies.get(needed - 1).map_or(0, |(index, _)| *index));
         let is_off = wanted_copies(source) == 0;

@@ -7,8 +7,8 @@ use crate::raft::log::RaftStore;
 use crate::raft::snapshot::{FileWriter, SnapshotHead, SnapshotMeta};
 use crate::state::State;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedSet;
 use shards::{Buf, Io};
+use std::collections::BTreeSet;
 use wire::archive::{ArchiveCommand, GenerationHead, MAX_TRANSFER_BYTES};
 use wire::{ClusterId, MdsId};
 
@@ -22,7 +22,7 @@ pub struct Source<'a> {
     pub state: &'a State,
     pub log: &'a RaftStore,
     /// Metadata servers that were removed from the cluster.
-    pub removed: &'a SortedSet<MdsId>,
+    pub removed: &'a BTreeSet<MdsId>,
     pub history: ClusterId,
 }
 

@@ -6,9 +6,9 @@
 use super::keys::Keyring;
 use super::replay::{ArchiveError, Replay, is_newer};
 use crate::recovery::{MetadataCopy, membership};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, ConnId, Event, Io, Node, RawFrame, TimerId, Timestamp};
 use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, MAX_TRANSFER_BYTES, SLOTS};
@@ -81,13 +81,13 @@ pub struct Fetcher {
     config: FetchConfig,
     /// What this node proves itself with.
     credentials: Credentials,
-    connections: SortedMap<ConnId, Connection>,
+    connections: BTreeMap<ConnId, Connection>,
     /// The identity that each server has shown.
-    identities: SortedMap<CsId, Option<ClusterId>>,
+    identities: BTreeMap<CsId, Option<ClusterId>>,
     /// Those that have listed their slots, and those that a membership names.
-    answered: SortedSet<CsId>,
-    named: SortedSet<CsId>,
-    removed: SortedSet<CsId>,
+    answered: BTreeSet<CsId>,
+    named: BTreeSet<CsId>,
+    removed: BTreeSet<CsId>,
     heard_at: Timestamp,
     candidates: Vec<Candidate>,
     /// Set when the search is over. The candidates are in order then, the newest last.
@@ -105,11 +105,11 @@ impl Fetcher {
             credentials: config.keyring.credentials.clone(),
             fetched: Fetched { copy: config.base.take(), ..Fetched::default() },
             config,
-            connections: SortedMap::new(),
-            identities: SortedMap::new(),
-            answered: SortedSet::new(),
-            named: SortedSet::new(),
-            removed: SortedSet::new(),
+            connections: BTreeMap::new(),
+            identities: BTreeMap::new(),
+            answered: BTreeSet::new(),
+            named: BTreeSet::new(),
+            removed: BTreeSet::new(),
             heard_at: Timestamp(0),
             candidates: Vec::new(),
             is_reading: false,

@@ -12,8 +12,8 @@ use crate::state::tests::create;
 use crate::state::{Command, Internal, Op, RightsOp, State};
 use proptest::prelude::*;
 use shards::sim::TestIo;
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, SLOTS, SlotContents};
 use wire::auth::{Authority, Credentials, Foundation, PasswordDigest, PasswordSalt};
@@ -70,8 +70,8 @@ struct Site {
     log: RaftStore,
     term: u64,
     archiver: Archiver,
-    views: SortedMap<CsId, CsView>,
-    servers: SortedMap<CsId, Server>,
+    views: BTreeMap<CsId, CsView>,
+    servers: BTreeMap<CsId, Server>,
 }
 
 fn digest_of(password: &str) -> PasswordDigest {
@@ -152,7 +152,7 @@ impl Site {
     }
 
     fn tick(&mut self, ticks: usize) {
-        let removed = SortedSet::new();
+        let removed = BTreeSet::new();
         let source = Source { state: &self.state, log: &self.log, removed: &removed, history: HISTORY };
         for _ in 0..ticks {
             self.io.advance(TICK);
@@ -363,7 +363,7 @@ fn only_those_who_could_get_the_authority_open_the_archive() {
     // The old generation does not get the entry with the new authority, however long its replacement takes.
     let before = site.generation(1);
     site.admin(Op::ChangeKey(KeyStep::Begin(Box::new(Authority::new([7; 32])))));
-    let removed = SortedSet::new();
+    let removed = BTreeSet::new();
     assert!(
         !Source { state: &site.state, log: &site.log, removed: &removed, history: HISTORY }
             .continues(&before.0)

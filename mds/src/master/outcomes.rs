@@ -8,7 +8,7 @@ use super::servers::changes::Change;
 use crate::server::{Context, Waiter};
 use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::mds_api::Severity;
 use wire::mds_api::{ChunkMap, ClientNote, MdsReply};
@@ -88,7 +88,7 @@ impl Master {
         });
         leases::revoke(&revoked.flatten().copied().collect::<Vec<_>>(), &self.sessions, &self.registry, cx);
         // In one go too: a client may have removed many files.
-        let mut deleted: SortedMap<CsId, Vec<ChunkId>> = SortedMap::new();
+        let mut deleted: BTreeMap<CsId, Vec<ChunkId>> = BTreeMap::new();
         for effect in outcome.effects {
             match effect {
                 Effect::DeleteChunks { cs, chunks } => deleted.entry(cs).or_default().extend(chunks),
@@ -164,7 +164,7 @@ impl Master {
 
     /// Sends writers their new maps, which they pass on to the chunk servers.
     fn tell_moved_primaries(&mut self, outcomes: &[(ChunkId, SetOutcome)], cx: &mut Context<'_>) {
-        let mut moved: SortedMap<(ClientId, FileId), Vec<ChunkMap>> = SortedMap::new();
+        let mut moved: BTreeMap<(ClientId, FileId), Vec<ChunkMap>> = BTreeMap::new();
         for &(chunk, outcome) in outcomes {
             if let Some(writer) = self.repair.primary_roles().change_done(chunk, outcome)
                 && let Some(view) = cx.state.chunk(chunk)

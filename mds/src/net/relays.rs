@@ -7,8 +7,8 @@
 //! - all relays end when the master changes.
 
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Io, RawFrame, Timestamp};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
@@ -27,9 +27,9 @@ const MOST_RELAYS: usize = 4096;
 pub struct Relays {
     master: Option<(MdsId, SocketAddr)>,
     /// Has both connections of each relay.
-    other_end: SortedMap<ConnId, ConnId>,
+    other_end: BTreeMap<ConnId, ConnId>,
     /// Connections to the master that don't carry the caller's frames yet.
-    opening: SortedMap<ConnId, Opening>,
+    opening: BTreeMap<ConnId, Opening>,
 }
 
 struct Opening {

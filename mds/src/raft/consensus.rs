@@ -20,8 +20,7 @@ use raft::eraftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata,
 };
 use raft::{Config, ProgressState, RawNode, ReadOnlyOption, StateRole};
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use wire::MdsId;
 
@@ -93,7 +92,7 @@ pub struct Consensus {
     has_answered: bool,
     /// Members that have answered this master lately, and the ticks since. Raft's own `recent_active` won't do: it is
     /// cleared for all of them at each check of the quorum, twice a second.
-    heard_ticks_ago: SortedMap<u64, u32>,
+    heard_ticks_ago: BTreeMap<u64, u32>,
     lost_entry: Option<u64>,
     is_witness: bool,
 }
@@ -147,7 +146,7 @@ impl Consensus {
             held_up_ticks: 0,
             led_term: durable_term,
             has_answered: false,
-            heard_ticks_ago: SortedMap::new(),
+            heard_ticks_ago: BTreeMap::new(),
             lost_entry: None,
             is_witness: false,
         })

@@ -9,9 +9,8 @@
 use crate::raft::consensus::Persist;
 use crate::raft::snapshot_store::{SNAPSHOT_OP, SnapshotStore, StoreEvent};
 use shards::journal::{Journal, MAX_META_BYTES, Outcome, PayloadCheck, Position, Urgency};
-use shards::sorted::SortedMap;
 use shards::{Buf, Io, OpId, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::Duration;
 
@@ -36,7 +35,7 @@ pub struct LogFile {
     /// Records that wait for room in the journal.
     backlog: VecDeque<Persist>,
     /// Last entry of each record that is being written, by number.
-    under_way: SortedMap<u64, u64>,
+    under_way: BTreeMap<u64, u64>,
     /// Since when there are any, and for how long there were some before.
     writing_since: Option<Timestamp>,
     wrote_for: Duration,
@@ -63,7 +62,7 @@ impl LogFile {
         LogFile {
             journal,
             backlog: VecDeque::new(),
-            under_way: SortedMap::new(),
+            under_way: BTreeMap::new(),
             writing_since: None,
             wrote_for: Duration::ZERO,
             records,

@@ -14,8 +14,8 @@ use crate::raft::snapshot::{FileReader, HEAD_BYTES, SnapshotMeta};
 use crate::raft::snapshot_store::{SnapshotStore, Stored};
 use crate::state::State;
 use raft::eraftpb::Message;
-use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, FileHandle, Io, OpId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{Frame, Head, Kind, MdsId, Status};
 
@@ -45,7 +45,7 @@ struct Outgoing {
 
 #[derive(Default)]
 pub struct Outbox {
-    transfers: SortedMap<MdsId, Outgoing>,
+    transfers: BTreeMap<MdsId, Outgoing>,
     next_op: u64,
 }
 

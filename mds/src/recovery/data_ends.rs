@@ -2,8 +2,7 @@
 //! without a file. It takes a server some reads to tell, so it is not in the inventory.
 
 use shards::ConnId;
-use shards::sorted::{SortedMap, SortedSet};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{ChunkId, CsId};
 
 /// Questions without an answer, at most.
@@ -14,11 +13,11 @@ const CHECKS_PER_TICK: usize = 4096;
 #[derive(Default)]
 pub(super) struct DataEnds {
     /// In bytes.
-    known: SortedMap<ChunkId, u32>,
+    known: BTreeMap<ChunkId, u32>,
     /// The servers that may be asked. Each of these chunks is in one of the next two.
-    wanted: SortedMap<ChunkId, Vec<CsId>>,
+    wanted: BTreeMap<ChunkId, Vec<CsId>>,
     queue: VecDeque<ChunkId>,
-    asked: SortedMap<ChunkId, (CsId, ConnId)>,
+    asked: BTreeMap<ChunkId, (CsId, ConnId)>,
     has_pending_changes: bool,
 }
 
@@ -58,13 +57,13 @@ impl DataEnds {
     pub fn questions(
         &mut self,
         reach: &dyn Fn(CsId, ChunkId) -> Option<ConnId>,
-    ) -> SortedMap<ConnId, Vec<ChunkId>> {
+    ) -> BTreeMap<ConnId, Vec<ChunkId>> {
         let broken = self.asked.iter().filter(|(chunk, (cs, conn))| reach(*cs, **chunk) != Some(*conn));
-        for chunk in broken.map(|(chunk, _)| *chunk).collect::<SortedSet<ChunkId>>() {
+        for chunk in broken.map(|(chunk, _)| *chunk).collect::<BTreeSet<ChunkId>>() {
             self.asked.remove(&chunk);
             self.queue.push_back(chunk);
         }
-        let mut questions: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
+        let mut questions: BTreeMap<ConnId, Vec<ChunkId>> = BTreeMap::new();
         for _ in 0..self.queue.len().min(CHECKS_PER_TICK) {
             if self.asked.len() >= MAX_ASKED {
                 break;

@@ -2,7 +2,7 @@
 //! docs/internals/recovery.md has the reasoning.
 
 use crate::state::{ChunkView, Finding, State, queries};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::mds_api::doubt;
 use wire::{BLOCK_BYTES, ChunkId, FileId};
 
@@ -19,11 +19,8 @@ fn chunk_at(file: FileId, index: u32, state: &State) -> Option<ChunkId> {
 
 /// Of these files, which get new chunks at these indexes, those for which it matters whether they were rolled back
 /// first: one of their snapshots has another chunk at some other index.
-pub(super) fn may_be_rolled_back(
-    bound: &SortedMap<FileId, SortedSet<u32>>,
-    state: &State,
-) -> SortedSet<FileId> {
-    let mut found = SortedSet::new();
+pub(super) fn may_be_rolled_back(bound: &BTreeMap<FileId, BTreeSet<u32>>, state: &State) -> BTreeSet<FileId> {
+    let mut found = BTreeSet::new();
     for (copy, file) in state.snapshots().frozen_files() {
         if let Some(indexes) = bound.get(&file).filter(|_| !found.contains(&file))
             && queries::differing_indexes(state, file, copy).any(|index| !indexes.contains(&index))

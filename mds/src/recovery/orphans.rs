@@ -7,8 +7,8 @@
 //! | `chunk-ID` | one chunk whose place nobody has recorded |
 
 use crate::state::LostFile;
-use shards::sorted::SortedMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, ChunkId, FileId, LeaseId};
 
 const MIN_CHUNK_BYTES: u32 = 1 << 20;
@@ -49,7 +49,7 @@ pub(super) fn files(mut orphans: Vec<Orphan>, sizes: &ChunkSizes<'_>) -> Vec<Los
             continue;
         };
         let chunk_bytes = (sizes.of_file)(file).unwrap_or_else(|| guess_chunk_bytes(group, sizes.in_use));
-        let mut by_age: SortedMap<usize, Vec<Orphan>> = SortedMap::new();
+        let mut by_age: BTreeMap<usize, Vec<Orphan>> = BTreeMap::new();
         for at_one_place in group.chunk_by(|a, b| a.place == b.place) {
             let ages = usize::from(at_one_place[0].is_superseded)..;
             ages.zip(at_one_place).for_each(|(age, orphan)| by_age.entry(age).or_default().push(*orphan));
@@ -66,8 +66,8 @@ pub(super) fn files(mut orphans: Vec<Orphan>, sizes: &ChunkSizes<'_>) -> Vec<Los
 /// has written belong together.
 fn place_first_chunks(orphans: &mut [Orphan]) {
     let placed = orphans.iter().filter_map(|orphan| Some((orphan.lease, orphan.place?.0)));
-    let files: SortedMap<LeaseId, FileId> = placed.filter(|(lease, _)| *lease != LeaseId(0)).collect();
-    let mut candidates: SortedMap<FileId, Vec<usize>> = SortedMap::new();
+    let files: BTreeMap<LeaseId, FileId> = placed.filter(|(lease, _)| *lease != LeaseId(0)).collect();
+    let mut candidates: BTreeMap<FileId, Vec<usize>> = BTreeMap::new();
     for (at, orphan) in orphans.iter().enumerate() {
         let file = match orphan.place {
             None => files.get(&orphan.lease).copied(),

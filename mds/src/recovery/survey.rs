@@ -16,9 +16,8 @@ use super::verdict::{Evidence, Testimony, judge, missing_may_matter, newest_by_v
 use super::witness::WITNESSES;
 use crate::state::{ChunkView, Finding, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State, queries};
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use wire::mds_api::doubt;
 use wire::recovery::{ChangedFile, HeldReplica, InventoryPage, RecoveryStat, change};
@@ -34,31 +33,31 @@ const FILES_PER_PAGE: usize = 200;
 
 #[derive(Default)]
 pub struct Survey {
-    asked: SortedSet<ConnId>,
+    asked: BTreeSet<ConnId>,
     /// The shards whose inventories are complete, each with the highest id that it has deleted.
-    complete: SortedMap<(CsId, ShardIndex), ChunkId>,
-    replicas: SortedMap<(ChunkId, CsId), HeldReplica>,
+    complete: BTreeMap<(CsId, ShardIndex), ChunkId>,
+    replicas: BTreeMap<(ChunkId, CsId), HeldReplica>,
     /// The newest chunk of each place in a file.
-    bindings: SortedMap<(FileId, u32), ChunkId>,
+    bindings: BTreeMap<(FileId, u32), ChunkId>,
     /// The place of each chunk that recovery records have, or that a binding has displaced.
-    places: SortedMap<ChunkId, (FileId, u32)>,
+    places: BTreeMap<ChunkId, (FileId, u32)>,
     ends: DataEnds,
     /// Files that get new chunks in this pass, and may have been rolled back before.
-    may_be_mixed: SortedSet<FileId>,
+    may_be_mixed: BTreeSet<FileId>,
     /// What this master has marked. A later pass must not undo that somebody has accepted it.
-    marked: SortedSet<Finding>,
+    marked: BTreeSet<Finding>,
     /// Steps that are decided, in their order.
     queue: VecDeque<RecoveryStep>,
     /// Servers that a membership names or that have tried to register, and those that a membership names as removed.
-    named: SortedSet<CsId>,
-    removed: SortedSet<CsId>,
+    named: BTreeSet<CsId>,
+    removed: BTreeSet<CsId>,
     /// Servers that were migrated and have not had a master since may have recorded none.
     has_membership: bool,
     heard_at: Timestamp,
     /// The epochs that this master's resolutions were based on, and the files.
-    resolved: SortedMap<ChunkId, (Epoch, FileId)>,
+    resolved: BTreeMap<ChunkId, (Epoch, FileId)>,
     /// Files of which a server has shown newer replicas than those, or a binding that was ignored.
-    outdated: SortedSet<FileId>,
+    outdated: BTreeSet<FileId>,
     /// The numbers of complete shards and of removed servers that the pass began with.
     basis: (usize, usize),
     pass: Pass,
@@ -121,7 +120,7 @@ impl Survey {
     pub fn questions(
         &mut self,
         reach: &dyn Fn(CsId, ChunkId) -> Option<ConnId>,
-    ) -> SortedMap<ConnId, Vec<ChunkId>> {
+    ) -> BTreeMap<ConnId, Vec<ChunkId>> {
         self.ends.questions(reach)
     }
 
@@ -243,7 +242,7 @@ impl Survey {
             false => is_quiet && self.knows_all_bindings(&missing, state),
         };
         if may_begin {
-            let mut bound: SortedMap<FileId, SortedSet<u32>> = SortedMap::new();
+            let mut bound: BTreeMap<FileId, BTreeSet<u32>> = BTreeMap::new();
             for (&(file, index), _) in self.bindings.iter().filter(|(at, chunk)| {
                 queries::lacks_binding(
                     state.namespace(),
@@ -532,7 +531,7 @@ impl Survey {
     /// What the administrator sees, with the files above `after`.
     pub fn stat(&self, state: &State, after: FileId) -> Option<RecoveryStat> {
         let open = state.recovery()?;
-        let mut files: SortedMap<FileId, u8> =
+        let mut files: BTreeMap<FileId, u8> =
             state.recoveries().changed_files(state.namespace(), after).take(FILES_PER_PAGE + 1).collect();
         if open.is_serving && open.waiting_chunks > 0 {
             let waiting =

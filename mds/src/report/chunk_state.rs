@@ -9,7 +9,7 @@ use crate::master::chunks::placement::{CsView, Deviation, without_surplus};
 use crate::master::chunks::repair::Stage;
 use crate::state::{BaseRecord, ChunkView, Liveness};
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ChunkState};
 use wire::{ChunkId, CsId, Role};
@@ -17,9 +17,9 @@ use wire::{ChunkId, CsId, Role};
 /// What the master knows of the servers and of repair.
 pub struct Surroundings<'a> {
     /// All servers that were not dropped, connected or not.
-    pub servers: &'a SortedMap<CsId, CsView>,
+    pub servers: &'a BTreeMap<CsId, CsView>,
     /// As [`crate::master::chunks::placement::tiers`] tells.
-    pub tiers: SortedSet<u8>,
+    pub tiers: BTreeSet<u8>,
     pub live: &'a dyn Fn(CsId) -> Liveness,
     pub stage: &'a dyn Fn(ChunkId) -> Stage,
     /// Whether a server has reported data of the chunk, or the report is not due yet.
@@ -212,7 +212,7 @@ mod tests {
             is_shared: false,
         };
         let server = |cs: CsId| CsView { cs, host_id: [cs.0 as u8 % 2; 16], ..CsView::default() };
-        let servers: SortedMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();
+        let servers: BTreeMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();
         let around = Surroundings {
             servers: &servers,
             tiers: crate::master::chunks::placement::tiers(&servers),

@@ -4,7 +4,7 @@ use super::Report;
 use crate::state::{
     BaseRecord, ChunkView, Fragment, Link, Liveness, NO_SERVER, Refusal, Sealed, Stage, State, queries,
 };
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::coding::{CodedChunk, CodingReply, CodingStage, CodingStat, FragmentInfo, FragmentState};
 use wire::extents::EXTENT_BYTES;
 use wire::{ChunkId, FileId};
@@ -93,7 +93,7 @@ impl Report<'_, '_> {
 
     /// A base that the file shares with others counts in full.
     pub fn coding_stat_of(&self, file: FileId) -> CodingStat {
-        let (state, mut counted, mut sum) = (self.cx.state, SortedSet::new(), CodingStat::default());
+        let (state, mut counted, mut sum) = (self.cx.state, BTreeSet::new(), CodingStat::default());
         for view in state.chunks_of(file, 0).take_while(|_| state.chunks().coded().has_links()) {
             sum.add(stat_of(&view, state, &mut |base| counted.insert(base)));
         }

@@ -6,7 +6,7 @@ use super::space::allocatable_bytes;
 use crate::master::chunks::placement::{self, CsView};
 use crate::state::{Liveness, Wish, config, queries};
 use health::WriteReserve;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::attribute::Policy;
 use wire::coding::{Encoding, SpaceCost};
 use wire::extents::EXTENT_BYTES;
@@ -51,7 +51,7 @@ impl Report<'_, '_> {
     pub(super) fn write_reserve(
         &self,
         encodings: &[(Encoding, Policy, String)],
-        views: &SortedMap<CsId, CsView>,
+        views: &BTreeMap<CsId, CsView>,
     ) -> Option<WriteReserve> {
         let state = self.cx.state;
         let percent = state.cluster().config_number(config::ENCODE_RESERVE_PERCENT);
@@ -65,7 +65,7 @@ impl Report<'_, '_> {
         };
         let policy = encodings.iter().map(of_overlays).max_by_key(|policy| policy.normal);
         let policy = policy.unwrap_or_else(|| state.namespace().root_policy());
-        let tiers: SortedSet<u8> =
+        let tiers: BTreeSet<u8> =
             encodings.iter().map(|(_, policy, _)| policy.tier).chain([policy.tier]).collect();
         let has_tiers = tiers.is_subset(&placement::tiers(views));
         let stays =

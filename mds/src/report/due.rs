@@ -4,7 +4,7 @@ use super::chunk_state::{Condition, Surroundings};
 use crate::master::chunks::placement;
 use crate::master::chunks::repair::Stage;
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, State};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::{CsId, Role};
 
 pub(super) fn copies_due(
@@ -42,7 +42,7 @@ fn fragments(record: &BaseRecord, view: &ChunkView, around: &Surroundings<'_>) -
     // No server takes two fragments of a base, and no failure domain more than `per-domain`.
     let policy = view.policy.for_fragments(record.parity);
     let mut places = 0;
-    let mut counts = SortedMap::<_, usize>::new();
+    let mut counts = BTreeMap::<_, usize>::new();
     for server in around.servers.values().filter(|server| stays(server.cs, around)) {
         let count = counts.entry(placement::domain_of(server, policy.domain)).or_default();
         *count += 1;

@@ -4,7 +4,7 @@ use super::Report;
 use crate::state::queries;
 use ::metrics::Figures;
 use health::Code;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::mds_api::CsStatus;
 
 const HEALTH: [&str; 4] = ["healthy", "degraded", "failure", "unknown"];
@@ -29,7 +29,7 @@ impl Report<'_, '_> {
         for (state, n) in [("available", answering), ("offline", stat.mds.len() - answering)] {
             f.gauge("cluster_mds", "Metadata servers", &[("state", state)], n as u64);
         }
-        let tiers: SortedSet<u8> = stat.cs.iter().map(|cs| cs.tier).collect();
+        let tiers: BTreeSet<u8> = stat.cs.iter().map(|cs| cs.tier).collect();
         for tier in tiers {
             for (state, status) in CS {
                 let n = stat.cs.iter().filter(|cs| (cs.status, cs.tier) == (status, tier)).count() as u64;

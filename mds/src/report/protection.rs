@@ -6,7 +6,7 @@
 use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::queries::{BasePolicies, BasePolicy};
 use crate::state::{ChunkView, Stage, State, queries};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::attribute::Policy;
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, FileId};
@@ -22,12 +22,12 @@ pub struct Shortfall {
 
 pub struct ProtectionCheck<'a> {
     state: &'a State,
-    servers: &'a SortedMap<CsId, CsView>,
+    servers: &'a BTreeMap<CsId, CsView>,
     base_policies: BasePolicies<'a>,
 }
 
 impl<'a> ProtectionCheck<'a> {
-    pub fn new(state: &'a State, servers: &'a SortedMap<CsId, CsView>) -> ProtectionCheck<'a> {
+    pub fn new(state: &'a State, servers: &'a BTreeMap<CsId, CsView>) -> ProtectionCheck<'a> {
         ProtectionCheck { state, servers, base_policies: BasePolicies::new(state) }
     }
 
@@ -86,7 +86,7 @@ fn survived(
     holders: impl Iterator<Item = CsId>,
     needed: usize,
     domain: FailureDomain,
-    servers: &SortedMap<CsId, CsView>,
+    servers: &BTreeMap<CsId, CsView>,
 ) -> u8 {
     let mut domains: Vec<_> = holders.filter_map(|cs| Some(domain_of(servers.get(&cs)?, domain))).collect();
     domains.sort_unstable();
@@ -116,7 +116,7 @@ mod tests {
         ] {
             let view =
                 |(cs, host): (u32, &u8)| CsView { cs: CsId(cs), host_id: [*host; 16], ..CsView::default() };
-            let servers: SortedMap<_, _> = (1..).zip(hosts).map(view).map(|view| (view.cs, view)).collect();
+            let servers: BTreeMap<_, _> = (1..).zip(hosts).map(view).map(|view| (view.cs, view)).collect();
             let found = survived(servers.keys().copied(), needed, FailureDomain::Host, &servers);
             assert_eq!(found, expected, "{hosts:?}");
         }

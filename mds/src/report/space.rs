@@ -2,7 +2,7 @@
 
 use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::Totals;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::attribute::Policy;
 use wire::cs_api::Space;
 use wire::extents::EXTENT_BYTES;
@@ -17,7 +17,7 @@ pub const FULL_PERCENT: u64 = 80;
 /// failure domains. If there are fewer domains than replicas, replicas share domains, never servers.
 pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &Policy) -> u64 {
     let rooms = |domain| {
-        let mut rooms: SortedMap<_, u64> = SortedMap::new();
+        let mut rooms: BTreeMap<_, u64> = BTreeMap::new();
         for (view, room) in servers {
             *rooms.entry(domain_of(view, domain)).or_default() += room;
         }
@@ -36,7 +36,7 @@ pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &Policy) -> u64 {
 
 /// The room for each of the replicas that `per-domain` allows in each failure domain.
 fn shares(servers: &[(&CsView, u64)], policy: &Policy) -> Vec<u64> {
-    let mut domains: SortedMap<_, Vec<u64>> = SortedMap::new();
+    let mut domains: BTreeMap<_, Vec<u64>> = BTreeMap::new();
     for (view, room) in servers {
         domains.entry(domain_of(view, policy.domain)).or_default().push(*room);
     }

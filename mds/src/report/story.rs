@@ -386,7 +386,7 @@ impl Teller<'_> {
 mod tests {
     use super::*;
     use crate::master::chunks::placement::CsView;
-    use shards::sorted::SortedMap;
+    use std::collections::BTreeMap;
     use wire::attribute::Policy;
     use wire::mds_api::FailureDomain;
     use wire::{Epoch, FileId};
@@ -404,7 +404,7 @@ mod tests {
             policy: Policy { normal: 2, minimum: 2, tier: 0, domain: FailureDomain::Disk, per_domain: 0 },
             is_shared: false,
         };
-        let servers = SortedMap::<CsId, CsView>::new();
+        let servers = BTreeMap::<CsId, CsView>::new();
         let tell = |view: &ChunkView, stage: Stage, away: &[u32]| {
             let around = Surroundings {
                 servers: &servers,

@@ -7,7 +7,7 @@ use super::chunk_state::{Condition, Surroundings};
 use crate::master::files::limits::LimitWatch;
 use crate::state::{NameWalk, Refusal, queries};
 use ::metrics::Figures;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::mds_api::{ChunkState, FileAttr, FileKind, VolumeInfo, VolumeMirror, VolumePage, is_volume};
 use wire::{FileId, ROOT, Status};
@@ -105,7 +105,7 @@ impl Lister<'_, '_, '_, '_> {
             .map(|lease| lease.client)
             .chain(state.leases().reserved_by(file))
             .chain(queries::first_standby(state.leases(), file));
-        let hosts: SortedSet<&str> = clients.filter_map(|client| state.leases().host_of(client)).collect();
+        let hosts: BTreeSet<&str> = clients.filter_map(|client| state.leases().host_of(client)).collect();
         let (chunk_state, is_lossy) = self.condition(file);
         VolumeInfo {
             file,
@@ -190,7 +190,7 @@ pub struct VolumeScan {
 #[derive(Default)]
 struct Tally {
     /// A file with several names counts once.
-    files: SortedSet<FileId>,
+    files: BTreeSet<FileId>,
     size_bytes: u64,
     used_bytes: u64,
     snapshots_bytes: u64,

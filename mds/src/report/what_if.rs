@@ -10,7 +10,7 @@ use crate::master::chunks::placement::{
 use crate::master::cluster::copy_rates::{CopyRates, replica_bytes};
 use crate::master::servers::{Margin, Servers, members};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::attribute::Policy;
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::{
@@ -58,10 +58,10 @@ struct Planner<'a> {
     servers: Servers<'a>,
     /// With the added servers, and with what has been planned.
     pool: Pool,
-    lost: SortedSet<CsId>,
-    added: SortedSet<CsId>,
-    sent: SortedMap<CsId, u64>,
-    received: SortedMap<CsId, u64>,
+    lost: BTreeSet<CsId>,
+    added: BTreeSet<CsId>,
+    sent: BTreeMap<CsId, u64>,
+    received: BTreeMap<CsId, u64>,
     page: WhatIfPage,
     work: u64,
     /// Fixed, so that a question has one answer while the cluster stays as it is.
@@ -108,8 +108,8 @@ impl<'a> Planner<'a> {
             return invalid(format!("at most {MAX_ADDED_SERVERS} servers of up to 1 PiB can be added"));
         }
         let next = state.cluster().cs_list().map(|(cs, _)| cs.0 + 1).max().unwrap_or(1);
-        let added: SortedSet<CsId> = (next..).map(CsId).take(plan.added.len()).collect();
-        let lost: SortedSet<CsId> = plan.lost.iter().copied().collect();
+        let added: BTreeSet<CsId> = (next..).map(CsId).take(plan.added.len()).collect();
+        let lost: BTreeSet<CsId> = plan.lost.iter().copied().collect();
         let old = real.entries().map(|(view, availability)| {
             let availability = if lost.contains(&view.cs) { Availability::Gone } else { availability };
             (view, availability)
@@ -123,8 +123,8 @@ impl<'a> Planner<'a> {
             pool: Pool::new(old.chain(new), real.max_partners()).positioned_as(&real),
             lost,
             added,
-            sent: SortedMap::new(),
-            received: SortedMap::new(),
+            sent: BTreeMap::new(),
+            received: BTreeMap::new(),
             page: WhatIfPage::default(),
             work: 0,
             seed: plan.after.0,
@@ -150,7 +150,7 @@ impl<'a> Planner<'a> {
 
     fn page(mut self, after: ChunkId) -> WhatIfPage {
         let state = self.servers.state;
-        let (mut chunks, mut files) = (SortedMap::<Fate, u64>::new(), SortedMap::<FileId, Fate>::new());
+        let (mut chunks, mut files) = (BTreeMap::<Fate, u64>::new(), BTreeMap::<FileId, Fate>::new());
         for view in state.chunks().ids_after(after).filter_map(|chunk| state.chunk(chunk)) {
             let of_base = state.chunks().coded().base_of(view.chunk).and_then(|(base, record)| {
                 // Chunks that share a base share its rebuild.
@@ -318,7 +318,7 @@ impl<'a> Planner<'a> {
             return;
         }
         let used = |view: &CsView| view.total_bytes.saturating_sub(view.free_bytes);
-        let mut tiers: SortedMap<u8, (u128, u128)> = SortedMap::new();
+        let mut tiers: BTreeMap<u8, (u128, u128)> = BTreeMap::new();
         for (view, _) in &rooms {
             let sums = tiers.entry(view.tier).or_default();
             *sums = (sums.0 + u128::from(used(view)), sums.1 + u128::from(view.total_bytes));

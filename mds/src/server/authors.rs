@@ -4,8 +4,8 @@
 use crate::master::cluster::access::{Caller, Sender};
 use crate::net::Net;
 use crate::state::{Author, Command, Op, State};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::FileId;
 use wire::mds_api::{AuditAuthor, AuditCaller};
@@ -56,7 +56,7 @@ pub fn author_of(conn: ConnId, net: &Net, state: &State) -> Author {
 /// Only the holder of a file's lease can resize it, and that is often a daemon or the API's own client. These are the authors
 /// who have asked for a size shortly before, each with that size and the time.
 #[derive(Default)]
-pub struct Resizes(SortedMap<FileId, (u64, Timestamp, Author)>);
+pub struct Resizes(BTreeMap<FileId, (u64, Timestamp, Author)>);
 
 impl Resizes {
     pub fn note(&mut self, file: FileId, size_bytes: u64, author: Author, now: Timestamp) {

@@ -11,7 +11,7 @@
 use health::ClockOwner;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::identity::CLOCK_EVERY;
@@ -77,7 +77,7 @@ impl Clock {
 pub struct Clocks {
     own: Clock,
     host: IpAddr,
-    others: SortedMap<ClockOwner, (IpAddr, Clock)>,
+    others: BTreeMap<ClockOwner, (IpAddr, Clock)>,
     /// What at least half of the hosts have reached, and have not passed. `None` without another host.
     of_hosts: Option<Span>,
     update_at: Timestamp,
@@ -86,7 +86,7 @@ pub struct Clocks {
 impl Clocks {
     pub fn new(host: IpAddr, wall_ms: u64, now: Timestamp) -> Clocks {
         let own = Clock::new(wall_ms, now);
-        Clocks { own, host, others: SortedMap::new(), of_hosts: None, update_at: now }
+        Clocks { own, host, others: BTreeMap::new(), of_hosts: None, update_at: now }
     }
 
     /// A server on `host` has reported its clock.
@@ -106,7 +106,7 @@ impl Clocks {
             self.own.step = None;
         }
         // The servers of a host read one clock, and have one vote.
-        let mut hosts = SortedMap::from([(self.host, self.own.span())]);
+        let mut hosts = BTreeMap::from([(self.host, self.own.span())]);
         for (host, clock) in self.others.values() {
             let (earliest, latest) = clock.span();
             let span = hosts.entry(*host).or_insert((earliest, latest));

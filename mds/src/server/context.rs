@@ -11,8 +11,8 @@ use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
 use crate::state::{Author, Command, Internal, Op, Refusal, State, config, may_be_recorded};
-use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Io, Timestamp};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::frame::MAX_META_BYTES;
@@ -31,7 +31,7 @@ pub struct Context<'a> {
     pub config: &'a MdsConfig,
     pub state: &'a State,
     /// Metadata servers that were removed from the cluster.
-    pub removed: &'a SortedSet<MdsId>,
+    pub removed: &'a BTreeSet<MdsId>,
     /// What this server uses.
     pub load: MdsLoad,
     pub pace: Pace,

@@ -10,8 +10,8 @@ use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
 use crate::state::State;
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Io, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::{Frame, Head, Kind, MdsId};
@@ -33,7 +33,7 @@ impl Server {
     /// Updates where the other servers are: as the state says, and before it says anything, as in this server's control
     /// file.
     pub(super) fn update_members(&mut self, io: &mut dyn Io) {
-        let mut members: SortedMap<MdsId, SocketAddr> =
+        let mut members: BTreeMap<MdsId, SocketAddr> =
             self.config.control.peers.iter().map(|p| (p.id, p.raft_addr)).collect();
         members.extend(self.state.cluster().mds_list().map(|(id, record)| (id, record.raft_addr)));
         if on(Mutant::KeepPeerAddress) {
@@ -41,7 +41,7 @@ impl Server {
         }
         members.retain(|id, _| !self.removed.contains(id));
         members.extend(super::fence::to_call(&self.state, io.wall_ms()));
-        let leaving: SortedSet<MdsId> =
+        let leaving: BTreeSet<MdsId> =
             self.removed.iter().copied().filter(|id| votes(&self.consensus, *id)).collect();
         self.net.set_members(&members, &leaving, io);
     }

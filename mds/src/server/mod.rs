@@ -43,8 +43,8 @@ use crate::state::{Author, Command, Effect, Internal, Op, Outcome, RightsOp, Sta
 use health::ClockOwner;
 use shards::mutant::{Mutant, on};
 use shards::service::REMOVED;
-use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::hello::{Peer, Rules};
 use wire::master_route::PeerHeard;
@@ -72,7 +72,7 @@ pub struct Server {
     /// Index of the last applied log entry, including raft's own entries, which the state does not see.
     applied: u64,
     /// Servers removed from the cluster. Replicated like the state.
-    removed: SortedSet<MdsId>,
+    removed: BTreeSet<MdsId>,
     net: Net,
     master: Option<Master>,
     proposals: Proposals,

@@ -5,8 +5,7 @@ use super::authors::Resizes;
 use super::batch::OpenBatch;
 use crate::master::servers::registry::Registration;
 use crate::raft::consensus::LogPosition;
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Who is answered when a proposal has been applied.
 pub enum Waiter {
@@ -24,7 +23,7 @@ pub enum Waiter {
 #[derive(Default)]
 pub struct Proposals {
     /// By log index: the term in which the entry was proposed, and who waits for each command that is not applied yet.
-    entries: SortedMap<u64, (u64, VecDeque<Waiter>)>,
+    entries: BTreeMap<u64, (u64, VecDeque<Waiter>)>,
     pub(super) open: OpenBatch,
     pub(super) resizes: Resizes,
     /// The log index of the newest batch.

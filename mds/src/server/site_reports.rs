@@ -6,8 +6,8 @@
 use super::Context;
 use crate::master::cluster::leadership;
 use crate::state::{MdsPlace, room_of};
-use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::SiteReport;
 use wire::{Frame, Head, Kind, MdsId};
@@ -22,7 +22,7 @@ const MUTED_FOR: Duration = Duration::from_secs(600);
 #[derive(Default)]
 pub(super) struct SiteReports {
     report_at: Timestamp,
-    heard_at: SortedMap<MdsId, Timestamp>,
+    heard_at: BTreeMap<MdsId, Timestamp>,
     yields_since: Option<Timestamp>,
     muted_until: Timestamp,
 }

@@ -1,8 +1,8 @@
 //! How many requests the master takes, and how long it takes to answer clients: for the metrics, and to log slow requests.
 
 use ::metrics::Histogram;
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::MdsRequest;
 use wire::trace::SlowLog;
@@ -11,12 +11,12 @@ use wire::{Head, Status};
 pub struct Times {
     slow_over: Duration,
     /// Requests not answered yet: their kind, and since when they wait.
-    under_way: SortedMap<(ConnId, u64), (&'static str, Timestamp)>,
+    under_way: BTreeMap<(ConnId, u64), (&'static str, Timestamp)>,
     slow_log: SlowLog,
     /// The kind of the last request, and when it came.
     pub last: Option<(&'static str, Timestamp)>,
     /// Times of answered requests, by kind.
-    pub took: SortedMap<&'static str, Histogram>,
+    pub took: BTreeMap<&'static str, Histogram>,
     /// Requests taken as master since the start of the process.
     pub of_clients: u64,
     pub of_cs: u64,
@@ -26,10 +26,10 @@ impl Times {
     pub fn new(slow_over: Duration) -> Times {
         Times {
             slow_over,
-            under_way: SortedMap::new(),
+            under_way: BTreeMap::new(),
             slow_log: SlowLog::default(),
             last: None,
-            took: SortedMap::new(),
+            took: BTreeMap::new(),
             of_clients: 0,
             of_cs: 0,
         }
@@ -81,7 +81,7 @@ mod tests {
         let mut expected = Histogram::default();
         expected.took(Duration::from_millis(7));
         expected.took(Duration::from_millis(200));
-        assert_eq!(times.took, SortedMap::from([("get_attr", expected)]));
+        assert_eq!(times.took, BTreeMap::from([("get_attr", expected)]));
         assert!(times.under_way.is_empty());
     }
 }

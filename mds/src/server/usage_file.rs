@@ -10,8 +10,8 @@ use crate::state::State;
 use crate::state::usage::{Part, part};
 use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sorted::SortedSet;
 use shards::{Buf, Durability, FileHandle, Io, OpId, OpenHow, Timestamp};
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 use wire::MdsId;
@@ -47,7 +47,7 @@ pub struct UsageFile {
     new_from: Option<u64>,
     /// The parts that the state had only listed at the start, and that are yet to be checked.
     old: std::ops::Range<u64>,
-    missing: SortedSet<u64>,
+    missing: BTreeSet<u64>,
     /// The missing part to ask for next, and when.
     asking: (u64, Timestamp),
     /// The file has no data before this offset.

@@ -10,9 +10,8 @@ use super::State;
 use super::chunks::first_in_both;
 use super::queries::{BasePolicies, BasePolicy};
 use roaring::RoaringTreemap;
-use shards::sorted::SortedSet;
 use std::cell::LazyCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use wire::FileId;
 
 /// A round takes 16 s for 20,000 clones with seven snapshots each.
@@ -145,7 +144,7 @@ fn with_successors(mut unvisited: Vec<FileId>, state: &State) -> Option<RoaringT
     // A directory that is being deleted has no name, but its files still inherit through it.
     let unnamed = LazyCell::new(|| {
         let with_parent = |file| Some((namespace.directory_of(file)?, file));
-        SortedSet::from_iter(snapshots.unnamed_in_progress().filter_map(with_parent))
+        BTreeSet::from_iter(snapshots.unnamed_in_progress().filter_map(with_parent))
     });
     let mut found: RoaringTreemap = unvisited.iter().map(|file| file.0).collect();
     while let Some(file) = unvisited.pop() {

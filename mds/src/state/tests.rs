@@ -19,8 +19,8 @@ mod verify;
 
 use super::format::{Block, load_block};
 use super::*;
-use shards::sorted::SortedMap;
 use shards::text::hex;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::license::License;
 use wire::license::SignedLicense;

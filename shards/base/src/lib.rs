@@ -18,7 +18,6 @@ pub mod node;
 pub mod numbers;
 mod plural;
 mod prefetch;
-pub mod sorted;
 
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, share_free_buffers, use_arena, use_arena_for_blocks};
 pub use bytes::Bytes;

@@ -560,7 +560,7 @@ impl Cluster {
         let until = self.world.now().after(Duration::from_secs(10));
         loop {
             let masters = self.mds.iter().filter_map(|&host| self.world.node::<MdsNode>(host));
-            let revoked: shards::sorted::SortedSet<LeaseId> = masters.flat_map(MdsNode::revoked).collect();
+            let revoked: std::collections::BTreeSet<LeaseId> = masters.flat_map(MdsNode::revoked).collect();
             let lacks_some = |host: &&HostId| {
                 let shard = self.world.node::<CsShard>(**host);
                 shard.is_some_and(|shard| !revoked.is_subset(&shard.revoked()))

@@ -114,7 +114,7 @@ impl Cluster {
     pub(super) fn recover(&mut self, n: usize, copy: MetadataCopy, is_new: bool) {
         self.world.note(|_| format!("mds{} is recovered", n + 1));
         let now_ms = TestIo::new(1).wall_ms() + self.world.now().since(Timestamp(0)).as_millis() as u64;
-        let recovered = copy.recover(self.control_of(n), is_new, now_ms, [3; 16]);
+        let recovered = copy.recover(self.control_of(n), is_new, now_ms);
         let disk = self.world.disk(self.mds[n]);
         if is_new {
             *disk = VirtualDisk::default();

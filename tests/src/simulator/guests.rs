@@ -11,7 +11,7 @@ use super::plan::Place;
 use super::snapshots::{created, creation, snapshot};
 use super::stage::Stage;
 use client::call::{Handle, HandoverCall, LockCall, Locked, Takeover, Unlock, Yields};
-use client::ledger::Ledger;
+use client::takeover_log::TakeoverLog;
 use client::{Call, ClientCore, ClientError, Done, WriteHow};
 use shards::Buf;
 use shards::sim::{CrashKind, Rng};
@@ -44,7 +44,7 @@ pub(super) struct Site {
     pub was_taken: bool,
     lanes: usize,
     hands_over: bool,
-    ledgers: [Option<Arc<Ledger>>; 2],
+    ledgers: [Option<Arc<TakeoverLog>>; 2],
 }
 
 impl Site {
@@ -75,7 +75,7 @@ impl Site {
     /// Starts a client with a new session.
     pub fn reboot(&mut self, host: usize) -> Result<(), String> {
         self.crash(host);
-        self.ledgers[host] = Some(Arc::new(Ledger::new().map_err(|e| e.to_string())?));
+        self.ledgers[host] = Some(Arc::new(TakeoverLog::new().map_err(|e| e.to_string())?));
         self.start(host);
         self.must(host, "connect", |done| Call::Ready { done }).map(drop)
     }
@@ -83,8 +83,10 @@ impl Site {
     fn start(&mut self, host: usize) {
         let (cluster, ledger) = (&mut self.stage.cluster, self.ledgers[host].clone().expect("it has booted"));
         let core = cluster.client(&format!("client{}", host + 1), cluster.client_key(host));
-        let core =
-            core.with_open_wait(Duration::from_secs(2)).with_handover(self.hands_over).with_ledger(ledger);
+        let core = core
+            .with_open_wait(Duration::from_secs(2))
+            .with_handover(self.hands_over)
+            .with_takeover_log(ledger);
         match self.lanes {
             1 => cluster.world.start(cluster.clients[host], core),
             lanes => cluster.world.start(cluster.clients[host], LanedClient::new(core, lanes)),

@@ -4,7 +4,8 @@
 use super::guests::{EVENTS, Guest, Site};
 use client::call::{Handle, HandoverCall, Yields};
 use client::owner::{
-    Acquisition, Action, Activity, Generation, Keeper, OwnerClaim, Report, Stamp, Standing, Task, Verdict,
+    Acquisition, Action, Activity, Generation, Keeper, OwnerClaim, OwnershipState, Report, ResumeToken, Task,
+    Verdict,
 };
 use client::{Call, ClientError};
 use wire::Status;
@@ -30,9 +31,9 @@ impl Servers {
         self.site.call(host, |done| Call::Mds { request, done })
     }
 
-    fn generation(&mut self, host: usize, action: OwnerAction) -> Result<Option<Generation>, String> {
+    fn generation(&mut self, host: usize, action: OwnerAction) -> Result<Generation, String> {
         match self.ask(host, action)? {
-            Ok(MdsReply::Ownership(ownership)) => Ok(Some(ownership.current)),
+            Ok(MdsReply::Ownership(ownership)) => Ok(ownership.current),
             other => Err(format!("{action:?} is answered with {other:?}")),
         }
     }
@@ -83,7 +84,7 @@ impl Servers {
                 match inherits {
                     true => {
                         let current = self.generation(host, OwnerAction::Join)?;
-                        self.own(host, current.map(OwnerClaim::Owner))?
+                        self.own(host, Some(OwnerClaim::Owner(current)))?
                     }
                     false => Report::Done,
                 }
@@ -111,7 +112,7 @@ impl Servers {
                 match self.site.call(host, |done| Call::Handover(HandoverCall::IsOwned { file, done }))? {
                     Err(ClientError::LeaseLost { .. }) => Report::Fenced,
                     Ok(true) => match self.ask(host, OwnerAction::Confirm { advance: true })? {
-                        Ok(MdsReply::Ownership(ownership)) => Report::Owned(Some(ownership.current)),
+                        Ok(MdsReply::Ownership(ownership)) => Report::Owned(ownership.current),
                         _ => Report::Failed,
                     },
                     _ => self.own(host, Some(OwnerClaim::Owner(generation))).map(|report| match report {
@@ -142,10 +143,10 @@ impl Servers {
             self.servers[host].keeper.end_task(report);
             self.site.stage.wait_ms(if report == Report::Failed { 200 } else { 0 })?;
         }
-        Err(format!("a guest with the standing {:?} gets no verdict", self.servers[host].keeper.standing()))
+        Err(format!("a guest with the standing {:?} gets no verdict", self.servers[host].keeper.ownership()))
     }
 
-    fn comes(&mut self, host: usize, standing: Standing) -> Result<(), String> {
+    fn comes(&mut self, host: usize, standing: OwnershipState) -> Result<(), String> {
         let activity = if self.tells_activity { Activity::Waits } else { Activity::Unknown };
         self.tell(host, |keeper| keeper.guest_came(standing, activity))
     }
@@ -160,8 +161,8 @@ impl Servers {
     }
 
     /// The guest's queues stop. Returns what its memory then carries.
-    fn stops(&mut self, host: usize, activity: Activity) -> Result<Option<Stamp>, String> {
-        let stamp = self.servers[host].keeper.stamp();
+    fn stops(&mut self, host: usize, activity: Activity) -> Result<Option<ResumeToken>, String> {
+        let stamp = self.servers[host].keeper.resume_token();
         self.acts(host, 0, activity).map(|_| stamp)
     }
 
@@ -172,7 +173,12 @@ impl Servers {
         self.acts(guest.host, guest.knows, RUNS)
     }
 
-    fn arrives(&mut self, host: usize, knows: u64, stamp: Option<Stamp>) -> Result<Option<Guest>, String> {
+    fn arrives(
+        &mut self,
+        host: usize,
+        knows: u64,
+        stamp: Option<ResumeToken>,
+    ) -> Result<Option<Guest>, String> {
         if self.tells_activity {
             self.tell(host, |keeper| keeper.guest_arrives(stamp))?;
         }
@@ -196,13 +202,13 @@ impl Servers {
             self.site.is_unprotected()?;
         }
         let host = self.site.rng.below(2) as usize;
-        self.comes(host, Standing::New)?;
+        self.comes(host, OwnershipState::New)?;
         self.arrives(host, guest.knows, stamp)
     }
 
     fn boot(&mut self, host: usize) -> Result<Guest, String> {
         (0..2).try_for_each(|host| self.tell(host, Keeper::guest_ended))?;
-        self.comes(host, Standing::New)?;
+        self.comes(host, OwnershipState::New)?;
         self.site.is_protected("boots")?;
         self.site.was_taken = false;
         Ok(self
@@ -216,7 +222,7 @@ impl Servers {
             self.tell(host, Keeper::server_stops)?;
         }
         let stored =
-            std::mem::take(&mut self.servers[host]).keeper.standing().ok_or("the server has no guest")?;
+            std::mem::take(&mut self.servers[host]).keeper.ownership().ok_or("the server has no guest")?;
         self.site.crash(host);
         if is_late {
             self.site.is_unprotected()?
@@ -239,7 +245,7 @@ impl Servers {
     fn migrates(&mut self, source: Guest) -> Result<Option<Guest>, String> {
         let host = 1 - source.host;
         let is_announced = !self.tells_activity || self.site.rng.one_in(2);
-        self.comes(host, if is_announced { Standing::Incoming } else { Standing::New })?;
+        self.comes(host, if is_announced { OwnershipState::Incoming } else { OwnershipState::New })?;
         if self.site.rng.one_in(4) {
             self.replace_server(source.host, false)?;
         }

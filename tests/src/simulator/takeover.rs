@@ -4,7 +4,7 @@ use super::lanes::LanedClient;
 use super::plan::Place::{Client, Cs, Mds};
 use super::stage::{SERVERS, Stage};
 use client::call::{Flocked, Takeover};
-use client::ledger::Ledger;
+use client::takeover_log::TakeoverLog;
 use client::{Call, ClientCore, Done, WriteHow};
 use shards::Buf;
 use shards::sim::CrashKind;
@@ -15,13 +15,13 @@ use wire::{BLOCK_BYTES, ClientId, FileId, ROOT};
 /// The first client, whose processes keep one ledger.
 struct Mount {
     stage: Stage,
-    ledger: Arc<Ledger>,
+    ledger: Arc<TakeoverLog>,
 }
 
 impl Mount {
     /// It has the stage's file open, under handle 1.
     fn new(seed: u64, lanes: usize, mode: LeaseMode) -> Result<Mount, String> {
-        let ledger = Arc::new(Ledger::new().map_err(|e| e.to_string())?);
+        let ledger = Arc::new(TakeoverLog::new().map_err(|e| e.to_string())?);
         let mut mount = Mount { stage: Stage::with_one_chunk(seed)?, ledger };
         mount.crash();
         mount.start(lanes);
@@ -36,7 +36,7 @@ impl Mount {
 
     fn start(&mut self, lanes: usize) {
         let cluster = &mut self.stage.cluster;
-        let core = cluster.client("client1", cluster.client_key(0)).with_ledger(self.ledger.clone());
+        let core = cluster.client("client1", cluster.client_key(0)).with_takeover_log(self.ledger.clone());
         match lanes {
             1 => cluster.world.start(cluster.clients[0], core),
             _ => cluster.world.start(cluster.clients[0], LanedClient::new(core, lanes)),

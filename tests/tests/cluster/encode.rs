@@ -135,7 +135,7 @@ fn chunks_with_little_data_are_called_small_right_after_their_last_write() {
     assert_eq!((&facts["small"], number(&facts["rewritten"])), (&facts["chunks"], 0), "{facts}");
     for _ in 0..15 {
         std::thread::sleep(Duration::from_millis(100));
-        let reply = client.mds(MdsRequest::Coding(Box::new(request.clone()))).unwrap();
+        let reply = client.mds_message(MdsRequest::Coding(Box::new(request.clone()))).unwrap();
         let MdsReply::Coding(reply) = reply else { panic!("{reply:?}") };
         let CodingReply::Progress(progress) = *reply else { panic!("{reply:?}") };
         assert_eq!(progress.small + progress.pending, progress.chunks, "{progress:?}");

@@ -91,7 +91,9 @@ impl Bench {
         let client = self.client();
         self.begin(&format!("import {source} /{name}"), done, || {
             let file = client.stat(&format!("/.import-{name}/checkpoint")).ok()?.file;
-            match client.mds(wire::mds_api::MdsRequest::GetXattr { file, name: "user.checkpoint".into() }) {
+            match client
+                .mds_message(wire::mds_api::MdsRequest::GetXattr { file, name: "user.checkpoint".into() })
+            {
                 Ok(wire::mds_api::MdsReply::Xattr { value }) => Some(value),
                 _ => None,
             }

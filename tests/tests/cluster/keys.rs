@@ -58,7 +58,7 @@ fn stored(c: &Cluster, path: &str, bytes: usize) -> (KeyRecord, Vec<u8>) {
     let cluster = client::Cluster::connect_with(config, client::ClientCore::without_keys).unwrap();
     let file = cluster.open(path, LeaseMode::Read).unwrap();
     let Ok(MdsReply::Xattr { value }) =
-        cluster.mds(MdsRequest::GetXattr { file: file.handle().file, name: KEY_XATTR.into() })
+        cluster.mds_message(MdsRequest::GetXattr { file: file.handle().file, name: KEY_XATTR.into() })
     else {
         panic!("{path} has no record")
     };

@@ -110,7 +110,7 @@ fn limits_slow_down_the_mount_and_volumes_and_show_among_the_busiest_files() {
     takes_its_time(&read);
     wait_until("the volume is among the busiest files", Duration::from_secs(30), || {
         read();
-        let reply = cluster.mds(MdsRequest::Usage(Box::new(UsageRequest::BusiestFiles)));
+        let reply = cluster.mds_message(MdsRequest::Usage(Box::new(UsageRequest::BusiestFiles)));
         let Ok(MdsReply::Usage(reply)) = reply else { panic!("{reply:?}") };
         let UsageReply::BusiestFiles(files) = *reply else { panic!("{reply:?}") };
         files.iter().any(|f| f.path == "/vms/b" && f.per_s.reads > 0 && f.limits.operations.per_s == 20)

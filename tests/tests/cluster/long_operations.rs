@@ -10,14 +10,14 @@ use wire::{ClientId, FileId, LeaseId, ROOT};
 fn allocate(cluster: &client::Cluster, file: FileId, chunks: u32, size_bytes: u64) {
     let client = ClientId(0);
     let open = MdsRequest::Open { client, file, mode: LeaseMode::Write, reclaim: LeaseId(0) };
-    let Ok(MdsReply::Opened { lease, .. }) = cluster.mds(open) else { panic!("no lease") };
+    let Ok(MdsReply::Opened { lease, .. }) = cluster.mds_message(open) else { panic!("no lease") };
     for first in (0..chunks).step_by(1024) {
         cluster
-            .mds(MdsRequest::Allocate { client, file, lease, first, count: 1024.min(chunks - first) })
+            .mds_message(MdsRequest::Allocate { client, file, lease, first, count: 1024.min(chunks - first) })
             .unwrap();
     }
     let lease = ReleasedLease { size_bytes: Some(size_bytes), ..ReleasedLease::unchanged(file, lease) };
-    cluster.mds(MdsRequest::Release { client, leases: vec![lease] }).unwrap();
+    cluster.mds_message(MdsRequest::Release { client, leases: vec![lease] }).unwrap();
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn figures() {
             let mut until = None;
             while until.is_none_or(|until| Instant::now() < until) {
                 let asked = Instant::now();
-                bystander.mds(MdsRequest::GetAttr { file: ROOT }).unwrap();
+                bystander.mds_message(MdsRequest::GetAttr { file: ROOT }).unwrap();
                 longest = longest.max(asked.elapsed());
                 until = until.or(worker.is_finished().then(|| Instant::now() + Duration::from_secs(3)));
                 std::thread::sleep(Duration::from_millis(5));
@@ -73,7 +73,7 @@ fn figures() {
     allocate(&other(&c), file, chunks as u32, len);
     assert_eq!(admin.statfs().unwrap().chunks, chunks);
     let clone = MdsRequest::Clone { client: ClientId(0), file, parent: ROOT, name: "clone".into() };
-    measure("clone of the file", &|| drop(admin.mds(clone.clone()).unwrap()));
+    measure("clone of the file", &|| drop(admin.mds_message(clone.clone()).unwrap()));
     measure("snapshot of the file", &|| drop(admin.snapshot_create("/disk", "s").unwrap()));
     let truncate = |path| {
         let file = admin.open(path, LeaseMode::Write).unwrap();

@@ -2,7 +2,7 @@
 //! and all results fit one order of operations.
 
 use crate::common::{Cluster, wait_until};
-use client::config::ClientConfig;
+use client::ClientConfig;
 use pstorage_tests::names::{Entry, NAMES, Op, Outcome, check};
 use shards::sim::Rng;
 use std::sync::Arc;
@@ -102,7 +102,7 @@ fn kills(test: &str, seed: u64, for_so_long: Duration) {
     let ns = move || began.elapsed().as_nanos() as u64;
     let one = move |cluster: &client::Cluster, thread: u32, directory: usize, parent: FileId, op: Op| {
         let start_ns = ns();
-        let outcome = outcome(op, cluster.mds(request(parent, op)));
+        let outcome = outcome(op, cluster.mds_message(request(parent, op)));
         (directory, Entry { thread, op, outcome, start_ns, end_ns: ns() })
     };
     let mut threads = Vec::new();

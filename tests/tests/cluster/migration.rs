@@ -340,7 +340,7 @@ fn migrates_with_a_tpm(locking: &str, mount_options: &str) {
     assert!(!said.contains("Could not") && !said.contains("Error"), "{said}");
     let library = crate::small_files::other(&c);
     let state = library.stat("tpm.raw").expect("it exists").file;
-    let owners = library.mds(OwnerAction::Get.request(state));
+    let owners = library.mds_message(OwnerAction::Get.request(state));
     let was_handed_over = matches!(owners, Ok(MdsReply::Ownership(of)) if of.current > of.first);
     assert!(was_handed_over, "the target's swtpm has written while the source's runs: {owners:?}");
     check_disk(&c, source, target);

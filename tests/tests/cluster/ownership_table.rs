@@ -142,7 +142,7 @@ impl Site<'_> {
     fn generation(&self) -> u64 {
         let library = other(self.c);
         let file = library.stat(self.disk).expect("it exists").file;
-        match library.mds(OwnerAction::Get.request(file)) {
+        match library.mds_message(OwnerAction::Get.request(file)) {
             Ok(MdsReply::Ownership(ownership)) => ownership.current.0,
             other => panic!("{other:?}"),
         }

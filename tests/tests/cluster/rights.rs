@@ -92,7 +92,8 @@ impl Site {
     fn map(&self, path: &str) -> ChunkMap {
         let config = client::setup::load(self.path("", "etc").as_ref(), "bare").unwrap();
         let admin = Library::connect(config).unwrap();
-        let reply = admin.mds(MdsRequest::Map { file: admin.stat(path).unwrap().file, first: 0, count: 1 });
+        let reply =
+            admin.mds_message(MdsRequest::Map { file: admin.stat(path).unwrap().file, first: 0, count: 1 });
         admin.close().unwrap();
         let Ok(MdsReply::Maps { mut chunks }) = reply else { panic!("{reply:?}") };
         chunks.remove(0)

@@ -25,7 +25,7 @@ fn clone_as(library: &client::Cluster, file: &File, name: &str) {
     let (client, file) = (Default::default(), file.handle().file);
     let request = MdsRequest::Clone { client, file, parent: ROOT, name: name.to_string() };
     let began = Instant::now();
-    while let Err(error) = library.mds(request.clone()) {
+    while let Err(error) = library.mds_message(request.clone()) {
         assert!(error.status() == Some(Status::FileBusy) && began.elapsed() < LONG, "{error}");
         std::thread::sleep(Duration::from_millis(2));
     }

@@ -1,7 +1,7 @@
 //! Many small files in a row: with `-o writeback` the mount answers before it has told the metadata servers, and nobody may notice.
 
 use crate::common::{Cluster, wait_until};
-use client::config::ClientConfig;
+use client::ClientConfig;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;

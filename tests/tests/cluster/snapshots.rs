@@ -67,7 +67,7 @@ fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere
     let library = other(&c);
     let (file, name) = (library.stat("/d@one/disk").unwrap().file, "user.a".to_string());
     let request = MdsRequest::RemoveXattr { client: ClientId(0), file, name };
-    assert_eq!(library.mds(request).unwrap_err().status(), Some(Status::ReadOnly));
+    assert_eq!(library.mds_message(request).unwrap_err().status(), Some(Status::ReadOnly));
 
     // A reader on the other host has the changed file open and cached.
     let writer = OpenOptions::new().write(true).open(c.mnt("d/disk")).unwrap();

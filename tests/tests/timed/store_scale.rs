@@ -5,7 +5,7 @@ use std::process::Command;
 
 #[test]
 fn a_hundred_thousand_chunks_start_soon_and_within_a_gigabyte() {
-    check(&["--chunks", "100000", "--chunk-size", "16M", "--in-slots"]);
+    check(&["--chunks", "100000", "--chunk-size", "16M"]);
 }
 
 #[test]

@@ -105,10 +105,10 @@ pub struct Changes {
 pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome {
     // The paths of new journals are joined to this one: a relative one would be applied twice.
     let dir = &std::path::absolute(dir).map_err(shards::text::at(dir))?;
-    control::read(dir)?; // Check that it is a chunk server before making a lock there.
+    control::load(dir)?; // Check that it is a chunk server before making a lock there.
     let only_shows = changes.dry_run || *changes == Changes::default();
     let _lock = (!only_shows).then(|| control::lock(dir, LOCK_WITHIN)).transpose()?;
-    let now = control::read(dir)?;
+    let now = control::load(dir)?;
     if context.cluster.as_ref().is_some_and(|cluster| *cluster != now.cluster) {
         return Err(format!(
             "{} belongs to cluster '{}': specify that cluster with -c, or another directory",
@@ -136,7 +136,7 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
 /// For other commands, which have stopped the server. `dir` is absolute.
 pub(super) fn change_quietly(context: &Context, dir: &Path, changes: &Changes) -> Outcome {
     let _lock = control::lock(dir, STOPPED_WITHIN)?;
-    apply(context, dir, control::read(dir)?, changes, false).map(drop)
+    apply(context, dir, control::load(dir)?, changes, false).map(drop)
 }
 
 /// With the lock of the directory. Returns the new configuration.

@@ -8,7 +8,7 @@ mod demo;
 
 pub use demo::demo;
 
-use super::{make, services, stat};
+use super::{make, services, stat, upgrade};
 use crate::conf::Conf;
 use crate::{Context, Outcome, parse_replicas};
 use mds::control::{MdsControl, MdsPeer};
@@ -446,7 +446,7 @@ pub fn up(shape: &Shape, json: bool) -> Outcome {
 
 fn bring_up(shape: &Shape, json: bool) -> Outcome<Cluster> {
     let dir = &shape.dir;
-    client::fuse::device_is_there()?;
+    client::check_fuse_device()?;
     make::check_mounted(dir)?;
     fs::create_dir_all(dir).map_err(shards::text::at(dir))?;
     let c = Cluster::at(dir, json)?;
@@ -460,6 +460,8 @@ fn bring_up(shape: &Shape, json: bool) -> Outcome<Cluster> {
     }
     if c.is_made() {
         check_unchanged(&c, shape)?;
+        let servers = c.mds().into_iter().chain(c.cs());
+        upgrade::offline::migrate_if_old(&c.context, servers.map(|server| c.dir.join(server.name)))?;
     } else {
         make_cluster(&c, shape)?;
     }

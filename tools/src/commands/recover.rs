@@ -348,7 +348,7 @@ fn recover(copy: MetadataCopy, control: MdsControl, is_new: bool) -> Outcome<Rec
             time_text(now_ms)
         ));
     }
-    Ok(copy.recover(control, is_new, now_ms, random_bytes()))
+    Ok(copy.recover(control, is_new, now_ms))
 }
 
 /// Removes what an interrupted restore has left, unless the directory holds anything else of a server.

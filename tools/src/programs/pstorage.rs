@@ -256,16 +256,10 @@ enum Command {
     ///
     /// Examples: pstorage -c pcs1 accept /vms/web1.qcow2; pstorage -c pcs1 accept /vms@nightly
     Accept(marks::AcceptArguments),
-    /// Shows the version of every server and client, and the cluster's feature level.
+    /// Shows the version of every server and client, and the cluster's feature level. Raises that level, or migrates a stopped cluster.
     ///
-    /// Example: pstorage -c pcs1 upgrade --finalize
-    Upgrade {
-        /// Raise the feature level to the newest. Afterwards no server or client can go back to an older release.
-        #[arg(long)]
-        finalize: bool,
-        #[command(flatten)]
-        consent: Consent,
-    },
+    /// Examples: pstorage -c pcs1 upgrade --finalize; pstorage -c pcs1 upgrade --offline
+    Upgrade(upgrade::Arguments),
     /// Takes a host out of service for a reboot or repairs, without a rebuild.
     ///
     /// Example: pstorage -c pcs1 maintenance start node3
@@ -852,7 +846,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Marks(arguments) => marks::marks(context, &arguments),
         Command::Accept(arguments) => marks::accept(context, &arguments),
         Command::RmMds { id, dry_run, consent } => make_mds::rm_mds(context, id, dry_run, consent),
-        Command::Upgrade { finalize, consent } => upgrade::upgrade(context, finalize, consent),
+        Command::Upgrade(arguments) => upgrade::upgrade(context, &arguments),
         Command::WhatIf(arguments) => what_if::what_if(context, &arguments),
         Command::Maintenance(action) => maintenance::maintenance(context, action),
         Command::MayStop(arguments) => crate::commands::may_stop::may_stop(context, &arguments),

@@ -29,16 +29,6 @@ pub struct Encoding {
 }
 
 impl Encoding {
-    /// Those of level 5. [`Encoding::ALL`] has the later ones too.
-    pub const SUPPORTED: [Encoding; 6] = [
-        Encoding { data: 2, parity: 1 },
-        Encoding { data: 2, parity: 2 },
-        Encoding { data: 3, parity: 2 },
-        Encoding { data: 4, parity: 2 },
-        Encoding { data: 8, parity: 2 },
-        Encoding { data: 8, parity: 3 },
-    ];
-
     pub fn fragments(self) -> usize {
         usize::from(self.data) + usize::from(self.parity)
     }

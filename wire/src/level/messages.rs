@@ -3,7 +3,7 @@
 //! A request is checked against its level before it is sent, and again by the master. The sender of any other message asks
 //! for its [`Feature`](super::Feature) first. A test holds the rows to the golden files.
 
-use super::{FeatureLevel, Leveled};
+use super::FeatureLevel;
 use crate::Kind;
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::mds_api::{ClientNote, MdsReply, MdsRequest};
@@ -19,7 +19,7 @@ impl Kind {
             | DiscardDone | Sums | SumsDone | Traces | TracesDone | Forward | Stored | Prepare | Prepared | CommitNote
             | ForwardDiscard | Pass | MdsRequest | MdsReply | CsRequest | CsReply | CsCommand | ClientNote | Raft
             | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken => 2,
-            Stamp | Fetch | Fetched | Repair | RepairStarted | Challenge3 | Proof3 | ClusterInfo => 3,
+            NoOp | Fetch | Fetched | Repair | RepairStarted | Challenge3 | Proof3 | ClusterInfo => 3,
             Relay | Relayed | TokenTry | PeersDown => 4,
             Share | Shared => 5,
             PutFragment => 6,
@@ -29,6 +29,12 @@ impl Kind {
             RelayToMaster | RelayedFrom | PeersHeard => 10,
         }
     }
+}
+
+/// A message that the last release may be unable to decode.
+pub trait Leveled {
+    /// The lowest feature level whose programs decode it.
+    fn min_level(&self) -> FeatureLevel;
 }
 
 macro_rules! message_levels {

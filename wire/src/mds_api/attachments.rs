@@ -103,21 +103,3 @@ pub struct RecordedVolume {
     pub path: String,
     pub records: Vec<AttachmentRecord>,
 }
-
-/// Reads all pages of [`VolumeRequest::Records`] with `ask`. `None`: a reply was of another kind.
-pub fn recorded_volumes<E>(
-    top: FileId,
-    host: &str,
-    mut ask: impl FnMut(MdsRequest) -> Result<super::MdsReply, E>,
-) -> Result<Option<Vec<RecordedVolume>>, E> {
-    let mut all = Vec::new();
-    let mut from = Some(FileId(0));
-    while let Some(after) = from {
-        let reply = ask(VolumeRequest::Records { top, after, host: host.into() }.into())?;
-        let super::MdsReply::Volumes(reply) = reply else { return Ok(None) };
-        let super::VolumeReply::Records { volumes, next } = *reply else { return Ok(None) };
-        all.extend(volumes);
-        from = next;
-    }
-    Ok(Some(all))
-}

@@ -34,7 +34,7 @@ impl Kind {
             // A confined client also needs a permit for the chunk. A chunk server relays these for clients.
             Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
             Relay => Roles::CLIENT,
-            Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | Stamp | Fetch | CsRequest
+            Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | NoOp | Fetch | CsRequest
             | ClusterInfo | Share | PutFragment => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown | UsagePart | Site => Roles::MDS,
             // The master judges the sender by its own handshake.

@@ -7,7 +7,7 @@ use crate::mds_api::{
     ClientNote, FenceRequest, GuestReport, VolumeReply, VolumeRequest, WhatIfReply, WhatIfRequest,
 };
 use crate::space::{ChunkCount, CountOrder, CountQuery, CountReport, Counted, FileSpace};
-use crate::turn::CopyTurn;
+use crate::time_slice::TimeSlice;
 use crate::usage::records::{Activity, RecordKey, RecordPage, RecordQuery, UsageRecord};
 use crate::usage::{AllLimits, FileCounts, Limits, Rate, Throughput, UsageReply, UsageRequest};
 use crate::*;
@@ -131,7 +131,7 @@ pub(super) fn samples() -> Vec<Sample> {
         GuestReport { host: "a".into(), daemon: "b".into(), lost: vec![FileId(1)], waiting: vec![FileId(2)] };
     let metrics_at = || Some(Box::new(([10, 0, 0, 1], 9610).into()));
     let mut stored = Head::new(Kind::Stored, 0);
-    CopyTurn { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
+    TimeSlice { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
     [
         sample("ClusterInfo at level 9", cluster_info),
         sample("CsRequest::Counts", CsRequest::Counts(Box::new(report))),
@@ -219,8 +219,8 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("PeersHeard", vec![PeerHeard { mds: MdsId(1), ago_ms: 2 }]),
         sample("MdsRequest::InRoom", mds_api::MdsRequest::InRoom { client: ClientId(1), room: "a".into() }),
         sample("ClientNote::Neighbours", mds_api::ClientNote::Neighbours { servers: vec![CsId(2)] }),
-        Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
-        Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
+        Sample::raw("flags::TIME_SLICE", &stored.flags.to_le_bytes()),
+        Sample::raw("TimeSlice in a header", &stored.offset_bytes.to_le_bytes()),
         sample("HostRequest::Sites", mds_api::HostRequest::Sites { probes: true }),
         sample(
             "HostRequest::SetWitness",

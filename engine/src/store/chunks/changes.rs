@@ -1,8 +1,8 @@
 //! Which chunks have changed since the master has got their counts, and what the count scan (count_scan.rs) need not read again.
 
 use shards::numbers::ByNumber;
-use shards::sorted::SortedSet;
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use wire::ChunkId;
 use wire::space::CountQuery;
 
@@ -33,11 +33,11 @@ impl Compared {
 #[derive(Default)]
 pub struct Changes {
     /// The master is yet to hear that these have changed. The flags in the index say what has changed before the start.
-    unreported: SortedSet<ChunkId>,
+    unreported: BTreeSet<ChunkId>,
     /// The last chunk that was reported, so that those with high ids get their turn.
     reported: ChunkId,
     /// Chunks that have not changed since their count began.
-    unchanged: SortedSet<ChunkId>,
+    unchanged: BTreeSet<ChunkId>,
     compared: ByNumber<ChunkId, Compared>,
 }
 

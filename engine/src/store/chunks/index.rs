@@ -4,7 +4,7 @@
 //! read the chunk's map pages.
 
 use crate::store::pages::{INDEX_ENTRIES, PageKind, PageSet, Written};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::ChunkId;
 
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub struct Index {
     pub checksum_pages: Vec<u8>,
     /// Pages that have map pages in their slots but no pages of `checksums` (legacy/). Only recovery adds to these, so a
     /// page that vouches never stops doing so.
-    pub without_checksums: SortedSet<u64>,
+    pub without_checksums: BTreeSet<u64>,
 }
 
 impl Index {

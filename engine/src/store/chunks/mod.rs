@@ -29,7 +29,7 @@ use super::pages::cache::PageId;
 use super::pages::deltas::DeltaLog;
 use super::pages::pool::Pool;
 use super::pages::{IndexEntry, STORED_TAIL, slot_and_page};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use wire::data::Holdings;
 use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
@@ -38,7 +38,7 @@ use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
 pub struct Chunks {
     table: Table,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
-    appeared: SortedSet<ChunkId>,
+    appeared: BTreeSet<ChunkId>,
     /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
     torn: Vec<(ChunkId, TailEntry)>,
     pub pending: PendingClones,

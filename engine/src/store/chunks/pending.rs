@@ -4,7 +4,7 @@
 //! are loaded, and those in its slot are.
 
 use shards::journal::Position;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ChunkId;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -19,9 +19,9 @@ enum Stage {
 #[derive(Default)]
 pub struct PendingClones {
     /// With their originals.
-    clones: SortedMap<ChunkId, (ChunkId, Stage)>,
+    clones: BTreeMap<ChunkId, (ChunkId, Stage)>,
     /// Each original with each of its clones.
-    by_original: SortedSet<(ChunkId, ChunkId)>,
+    by_original: BTreeSet<(ChunkId, ChunkId)>,
 }
 
 impl PendingClones {

@@ -6,7 +6,7 @@ use super::Chunk;
 use crate::handle::ChunkHandle;
 use crate::store::bits;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::ChunkId;
 
 /// Slots that are allocated together. By itself, a chunk would lose a sixth of its memory to its alignment.
@@ -16,7 +16,7 @@ const GROUP: usize = 32;
 pub struct Table {
     by_slot: Vec<Option<Box<[Option<Chunk>; GROUP]>>>,
     slots: ByNumber<ChunkId, u32>,
-    in_order: SortedSet<ChunkId>,
+    in_order: BTreeSet<ChunkId>,
     /// A bit for each slot whose chunk the next checkpoint must look at.
     dirty: Vec<u64>,
 }

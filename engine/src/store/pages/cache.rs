@@ -17,9 +17,8 @@ use crate::store::space::Space;
 use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreConfig, StoreError, sharing};
 use shards::journal::Attempt;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedSet;
 use shards::{Buf, Io};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::ops::ControlFlow;
 use wire::{BLOCK_BYTES, ChunkId};
@@ -127,7 +126,7 @@ pub struct PageCache {
     /// About how many of them have gone to a fork, and are listed again there.
     dropped: usize,
     /// The pairs of lost pages whose other sharers were reported.
-    reported: SortedSet<u64>,
+    reported: BTreeSet<u64>,
     /// For each page being read, what waits for it.
     waiters: HashMap<PageId, Vec<Waiter>>,
     misses: u64,

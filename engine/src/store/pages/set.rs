@@ -8,7 +8,7 @@ use super::deltas::format::Words;
 use super::{BODY_WORDS, CheckpointId, PageKind, Written, mark};
 use crate::store::bits;
 use shards::Buf;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A page with more changed words than this is written whole.
 const MAX_LOGGED_WORDS: u32 = u8::MAX as u32;
@@ -21,9 +21,9 @@ pub struct PageSet {
     /// The current place of each page.
     pub written: Vec<Written>,
     /// The pages that the next checkpoint writes whole.
-    changed: SortedSet<u32>,
+    changed: BTreeSet<u32>,
     /// The pages whose changes it may log.
-    changed_words: SortedMap<u32, Box<WordMask>>,
+    changed_words: BTreeMap<u32, Box<WordMask>>,
     /// The contribution of all pages to the checkpoint's sum.
     pub sum: u64,
 }

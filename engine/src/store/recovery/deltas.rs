@@ -7,9 +7,8 @@ use crate::store::pages::deltas::{DeltaLog, TablePage};
 use crate::store::pages::root::Root;
 use crate::store::pages::{CheckpointId, IndexEntry, PageKind};
 use crate::store::{Parts, StoreError};
-use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf, BufMut};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
 /// The newest logged value of an entry or a word, and the block that has it.
@@ -23,8 +22,8 @@ pub struct Logged<T> {
 #[derive(Default)]
 pub struct LoggedTables {
     /// By their slots in `index`.
-    pub entries: SortedMap<u32, Logged<IndexEntry>>,
-    pub words: SortedMap<TablePage, SortedMap<u16, Logged<u32>>>,
+    pub entries: BTreeMap<u32, Logged<IndexEntry>>,
+    pub words: BTreeMap<TablePage, BTreeMap<u16, Logged<u32>>>,
 }
 
 /// Its methods return whether the whole log is loaded.

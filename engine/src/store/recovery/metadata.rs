@@ -10,7 +10,7 @@ use crate::store::pages::{
     self, BODY_WORDS, Bad, INDEX_ENTRIES, IndexEntry, PAIR_BYTES, PAIRS_AT_ONCE, PageKind, Written,
 };
 use crate::store::{MAX_BLOCKS, Parts, StoreError, has_bit};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::{ChunkId, TailEntry};
 
 #[derive(Default)]
@@ -152,7 +152,7 @@ impl MetadataLoader {
 fn load_index(
     parts: &mut Parts,
     crcs: &mut CrcLoader,
-    logged: &mut SortedMap<u32, Logged<IndexEntry>>,
+    logged: &mut BTreeMap<u32, Logged<IndexEntry>>,
     number: u64,
     written: Written,
     body: &[u8],

@@ -27,7 +27,7 @@ use crate::store::{
 };
 use shards::Buf;
 use shards::journal::{Attempt, Position};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence, TailEntry};
@@ -40,13 +40,13 @@ pub struct Check(Written, Attempt);
 
 /// Extents of chunks whose newest large write is incomplete: its sequence, and the generation of the last small write
 /// before it.
-type Torn = SortedMap<(ChunkId, u32), (Sequence, u64)>;
+type Torn = BTreeMap<(ChunkId, u32), (Sequence, u64)>;
 
 /// Where complete large writes have put extents of chunks.
-type Recorded = SortedSet<(ChunkId, u32, u32)>;
+type Recorded = BTreeSet<(ChunkId, u32, u32)>;
 
 /// Extents of `data`, with the number of map pages in memory that name each.
-type References = SortedMap<u32, u32>;
+type References = BTreeMap<u32, u32>;
 
 /// Its methods return whether the replay is complete.
 #[derive(Default)]
@@ -57,7 +57,7 @@ pub struct Replay {
     to_load: Vec<PageId>,
     to_check: Vec<Written>,
     in_flight: usize,
-    accepted: SortedSet<Written>,
+    accepted: BTreeSet<Written>,
 }
 
 impl Replay {
@@ -83,8 +83,8 @@ impl Replay {
     pub fn start(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
         self.records.retain(|(record, _, position)| !parts.chunks.deltas.is_flushed(record.chunk, *position));
         self.forget_failed();
-        let mut touched: SortedMap<ChunkId, u128> = SortedMap::new();
-        let mut originals = SortedMap::new();
+        let mut touched: BTreeMap<ChunkId, u128> = BTreeMap::new();
+        let mut originals = BTreeMap::new();
         for (record, ..) in &self.records {
             let pages = match &record.kind {
                 Kind::Delete => u128::MAX,
@@ -153,7 +153,7 @@ impl Replay {
     /// Determines which extents must be checked: those of writes that may not have been acknowledged.
     fn find_unconfirmed(&mut self, chunks: &Chunks) {
         // What the checkpoint and later records say.
-        let mut committed: SortedMap<ChunkId, Sequence> = SortedMap::new();
+        let mut committed: BTreeMap<ChunkId, Sequence> = BTreeMap::new();
         for (index, (record, ..)) in self.records.iter().enumerate().rev() {
             // A clone claims all writes of its original, so none of these may count as cut off.
             let id = if let Kind::Clone { from } = record.kind { from } else { record.chunk };

@@ -2,7 +2,7 @@
 
 use super::shares::Shares;
 use crate::store::pages::{PageKind, Place};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 
 pub struct Bases {
     /// For each extent, how many of its references name it as a base. No data depends on these counts: they decide about
@@ -10,14 +10,14 @@ pub struct Bases {
     pub counts: Shares,
     /// By base and partial extent: the blocks that a merge has copied. The other chunks that share the partial extent
     /// need not copy them again.
-    copied: SortedMap<(u32, u32), u16>,
+    copied: BTreeMap<(u32, u32), u16>,
     /// A base has become an orphan since the last [`Bases::take_orphans`].
     has_orphans: bool,
 }
 
 impl Default for Bases {
     fn default() -> Bases {
-        Bases { counts: Shares::new(PageKind::Bases), copied: SortedMap::new(), has_orphans: false }
+        Bases { counts: Shares::new(PageKind::Bases), copied: BTreeMap::new(), has_orphans: false }
     }
 }
 

@@ -23,7 +23,7 @@ use shares::Shares;
 use super::StoreError;
 use super::disk::Disk;
 use super::pages::{CheckpointId, PageKind, Place};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 
 /// The extents that the running checkpoint depends on.
 enum Pinned {
@@ -48,7 +48,7 @@ pub struct Space {
     pinned: Pinned,
     /// Pinned extents without a reference.
     free_after_checkpoint: Vec<u32>,
-    vacated: SortedMap<u32, Vacated>,
+    vacated: BTreeMap<u32, Vacated>,
     /// With the last checkpoint that had begun when they were found.
     leaked: Vec<(CheckpointId, u32)>,
 }
@@ -61,7 +61,7 @@ impl Space {
             bases: Bases::default(),
             pinned: Pinned::Only(Vec::new()),
             free_after_checkpoint: Vec::new(),
-            vacated: SortedMap::new(),
+            vacated: BTreeMap::new(),
             leaked: Vec::new(),
         }
     }

@@ -204,7 +204,7 @@ fn seeds() -> u64 {
 }
 
 /// Blocks of a chunk with their possible values.
-type Content = SortedMap<u32, SortedSet<u8>>;
+type Content = BTreeMap<u32, BTreeSet<u8>>;
 
 /// Random work on a store, and what its chunks may contain.
 struct Work {
@@ -215,13 +215,13 @@ struct Work {
     chunks: Vec<u64>,
     next_chunk: u64,
     /// The possible values of each block: the last acknowledged one, and all unacknowledged ones since.
-    model: SortedMap<(u64, u32), SortedSet<u8>>,
+    model: BTreeMap<(u64, u32), BTreeSet<u8>>,
     /// Operations in flight by ticket: chunk, first block, values (0 = discard).
-    under_way: SortedMap<u64, (u64, u32, Vec<u8>)>,
+    under_way: BTreeMap<u64, (u64, u32, Vec<u8>)>,
     /// Clones in flight by ticket.
-    cloning: SortedMap<u64, (u64, Content)>,
+    cloning: BTreeMap<u64, (u64, Content)>,
     /// Offers in flight by ticket: the chunk that may take the extents, and their contents.
-    sharing: SortedMap<u64, (u64, Content)>,
+    sharing: BTreeMap<u64, (u64, Content)>,
     clones_made: u64,
 }
 
@@ -234,10 +234,10 @@ impl Work {
             sequence: 0,
             chunks: vec![0, 1, 2],
             next_chunk: 10,
-            model: SortedMap::new(),
-            under_way: SortedMap::new(),
-            cloning: SortedMap::new(),
-            sharing: SortedMap::new(),
+            model: BTreeMap::new(),
+            under_way: BTreeMap::new(),
+            cloning: BTreeMap::new(),
+            sharing: BTreeMap::new(),
             clones_made: 0,
         }
     }
@@ -369,7 +369,7 @@ impl Work {
     }
 
     /// Blocks have got these values. Operations that are still in flight may change them; earlier ones may not.
-    fn have_got(&mut self, chunk: u64, block: u32, mut possible: SortedSet<u8>) {
+    fn have_got(&mut self, chunk: u64, block: u32, mut possible: BTreeSet<u8>) {
         for (c, f, vs) in self.under_way.values() {
             if *c == chunk && (*f..*f + vs.len() as u32).contains(&block) {
                 possible.insert(vs[(block - f) as usize]);

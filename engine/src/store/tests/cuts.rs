@@ -39,7 +39,7 @@ enum Op {
 /// The possible contents of a chunk.
 #[derive(Default)]
 struct Known {
-    blocks: SortedMap<u32, SortedSet<u8>>,
+    blocks: BTreeMap<u32, BTreeSet<u8>>,
     /// Sequence and blocks of all writes that were acknowledged since the chunk was last deleted.
     acked: Vec<(u64, Range<u32>)>,
     /// The first write that failed after it had started. Its effect is undecided, so nothing from it on is committed.
@@ -74,8 +74,8 @@ impl Counts {
 struct Work {
     b: Bench,
     random: Rng,
-    chunks: SortedMap<u64, Known>,
-    under_way: SortedMap<u64, (u64, Op)>,
+    chunks: BTreeMap<u64, Known>,
+    under_way: BTreeMap<u64, (u64, Op)>,
     sequence: u64,
     all_second_cuts: bool,
     /// Works on halves of a few extents. So these are often emptied and reused, by operations that end out of order.
@@ -153,7 +153,7 @@ impl Work {
             b: Bench::open(TestIo::new(seed), &tight()),
             random: Rng::new(seed),
             chunks: (0..CHUNKS).map(|c| (c, Known::default())).collect(),
-            under_way: SortedMap::new(),
+            under_way: BTreeMap::new(),
             sequence: 0,
             all_second_cuts: std::env::var_os("STORE_CUT_ALL").is_some(),
             is_dense: false,

@@ -17,8 +17,8 @@ fn scattered(map_cache_bytes: u64) -> Bench {
 }
 
 /// Overwrites random ones of these blocks, 50 for each checkpoint. Returns the values, and the writes of checkpoints.
-fn overwrite(b: &mut Bench, checkpoints: u64) -> (SortedMap<(u64, u32), u8>, usize) {
-    let (mut random, mut values, mut requests) = (Rng::new(checkpoints), SortedMap::new(), 0);
+fn overwrite(b: &mut Bench, checkpoints: u64) -> (BTreeMap<(u64, u32), u8>, usize) {
+    let (mut random, mut values, mut requests) = (Rng::new(checkpoints), BTreeMap::new(), 0);
     for sequence in 2..2 + 50 * checkpoints {
         let (chunk, block) = (random.below(CHUNKS), random.below(PAGES.into()) as u32 * PAGE_BLOCKS);
         b.committed = Sequence(sequence - 1);
@@ -32,7 +32,7 @@ fn overwrite(b: &mut Bench, checkpoints: u64) -> (SortedMap<(u64, u32), u8>, usi
     (values, requests)
 }
 
-fn assert_has(b: &mut Bench, values: &SortedMap<(u64, u32), u8>) {
+fn assert_has(b: &mut Bench, values: &BTreeMap<(u64, u32), u8>) {
     assert_eq!(b.broken, None);
     values.iter().for_each(|(&(chunk, block), value)| assert_eq!(b.read(chunk, block, 1).unwrap(), [*value]));
 }

@@ -23,23 +23,23 @@ fn small() -> StoreConfig {
 /// A crashed store and its expected contents.
 struct Base {
     disk: VirtualDisk,
-    blocks: SortedMap<(u64, u32), u8>,
+    blocks: BTreeMap<(u64, u32), u8>,
     unconfirmed: Vec<Unconfirmed>,
     /// For each file, the blocks that contain data, and its length.
-    used: SortedMap<&'static str, (Vec<u64>, u64)>,
+    used: BTreeMap<&'static str, (Vec<u64>, u64)>,
 }
 
 /// A write that may be mistaken for an interrupted one: its place, and the previous contents of its blocks.
 struct Unconfirmed {
     file: &'static str,
     at: Range<u64>,
-    before: SortedMap<(u64, u32), u8>,
+    before: BTreeMap<(u64, u32), u8>,
 }
 
 impl Base {
     fn new() -> Base {
         let mut b = Bench::open(TestIo::new(3), &small());
-        let mut blocks = SortedMap::new();
+        let mut blocks = BTreeMap::new();
         let mut sequence = 0;
         let mut write = |b: &mut Bench, chunk: u64, first: u32, values: &[u8]| {
             sequence += 1;
@@ -69,7 +69,7 @@ impl Base {
         let place = |position: u64| RING_START + position % b.store.disk.journal.total_bytes();
         let last = place(b.store.writes.durable_before().0 - 1)..place(b.store.disk.journal.end().0);
         let older = |chunk: u64, blocks: Range<u32>| {
-            blocks.map(|block| ((chunk, block), 160 + chunk as u8)).collect::<SortedMap<_, _>>()
+            blocks.map(|block| ((chunk, block), 160 + chunk as u8)).collect::<BTreeMap<_, _>>()
         };
         let unconfirmed = vec![
             Unconfirmed { file: "data", at: extent..extent + EXTENT_BYTES, before: older(4, 32..48) },
@@ -112,7 +112,7 @@ fn ten_thousand_flipped_bits_in_every_file_are_found_or_harmless() {
         let file = FILES[(seed % FILES.len() as u64) as usize];
         (file, flip(&base, file, seed))
     });
-    let mut all: SortedMap<(&str, Fate), u64> = SortedMap::new();
+    let mut all: BTreeMap<(&str, Fate), u64> = BTreeMap::new();
     seen.into_iter().for_each(|fate| *all.entry(fate).or_default() += 1);
     println!("{all:?}");
     let any = |file: &'static str, fate: Fate| all.contains_key(&(file, fate));
@@ -162,7 +162,7 @@ fn flip(base: &Base, file: &str, seed: u64) -> Fate {
 }
 
 /// Reads all blocks. Each must be correct, have its previous value if unconfirmed, or fail; returns the failures.
-fn read_all(b: &mut Bench, base: &Base, before: Option<&SortedMap<(u64, u32), u8>>, name: &str) -> u32 {
+fn read_all(b: &mut Bench, base: &Base, before: Option<&BTreeMap<(u64, u32), u8>>, name: &str) -> u32 {
     let mut found = 0;
     for (at, &value) in &base.blocks {
         let older = before.and_then(|b| b.get(at));

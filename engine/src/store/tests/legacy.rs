@@ -80,7 +80,7 @@ impl Bench {
             "{name}"
         );
         for (&chunk, blocks) in model {
-            for nth in blocks.keys().map(|block| block / EXTENT_BLOCKS).collect::<SortedSet<_>>() {
+            for nth in blocks.keys().map(|block| block / EXTENT_BLOCKS).collect::<BTreeSet<_>>() {
                 let right: Vec<u8> =
                     chunks::blocks_of(nth).map(|n| blocks.get(&n).copied().unwrap_or(0)).collect();
                 let read =

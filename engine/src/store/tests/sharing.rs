@@ -164,7 +164,7 @@ fn a_lost_page_is_reported_at_once_for_all_its_sharers() {
     while b.damaged.is_empty() {
         assert!(b.step(false));
     }
-    assert_eq!(b.damaged.iter().map(|id| id.0).collect::<SortedSet<_>>(), [1, 2, 3, 4].into());
+    assert_eq!(b.damaged.iter().map(|id| id.0).collect::<BTreeSet<_>>(), [1, 2, 3, 4].into());
     b.apply();
     b.apply();
     assert!((1..5).all(|chunk| b.read(chunk, 0, 1).unwrap_err().is_damage()));

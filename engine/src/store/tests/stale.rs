@@ -28,7 +28,7 @@ pub(super) fn open(disk: VirtualDisk) -> Bench {
 }
 
 /// The acknowledged blocks of each chunk.
-pub(super) type Model = SortedMap<u64, SortedMap<u32, u8>>;
+pub(super) type Model = BTreeMap<u64, BTreeMap<u32, u8>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Fate {
@@ -182,7 +182,7 @@ fn no_lost_or_misdirected_write_leads_to_a_wrong_byte() {
         read_all(&mut work.b, &work.model, &format!("write {write} to {file} {effect:?}, no crash"));
         fates
     });
-    let seen: SortedSet<(&str, Fate)> = fates.into_iter().flatten().collect();
+    let seen: BTreeSet<(&str, Fate)> = fates.into_iter().flatten().collect();
     assert!(["data", "maps"].into_iter().all(|file| seen.contains(&(file, Fate::Damage))), "{seen:?}");
     let refuses = |file| seen.contains(&(file, Fate::Refused));
     assert!(["index", "units", "shares", "journal"].into_iter().all(refuses), "{seen:?}");
@@ -228,7 +228,7 @@ fn no_zeroed_truncated_or_old_file_leads_to_a_wrong_byte() {
         };
         spoiled.into_iter().map(fate).collect::<Vec<_>>()
     });
-    let seen: SortedSet<(&str, Fate)> = fates.into_iter().flatten().collect();
+    let seen: BTreeSet<(&str, Fate)> = fates.into_iter().flatten().collect();
     let of = |file| seen.iter().filter(|(f, _)| *f == file).map(|(_, fate)| *fate).collect::<Vec<_>>();
     assert_eq!((of("checksums"), of("journal")), (vec![Fate::Harmless], vec![Fate::Refused]));
     assert!(of("data")[0] == Fate::Damage && of("maps")[0] == Fate::Damage, "{seen:?}");

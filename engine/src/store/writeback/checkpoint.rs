@@ -14,9 +14,8 @@ use crate::store::pages::cache::{PageId, Waiter};
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, PageKind};
 use crate::store::{EXTENT_BYTES, Parts, SLICE_TIMER, StoreError};
-use shards::sorted::SortedSet;
 use shards::{Buf, Io};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
@@ -65,11 +64,11 @@ pub struct Checkpoint {
     pub scope: Scope,
     pub options: Options,
     /// The map pages that it writes whole, to shorten the delta log, until the encoder has them.
-    pub compacted: SortedSet<PageId>,
+    pub compacted: BTreeSet<PageId>,
     pub encoder: Option<Encoder>,
     /// For [`Progress::Committed`], unless an optional move has failed there.
-    pub to_check: SortedSet<PageId>,
-    pub failed: SortedSet<PageId>,
+    pub to_check: BTreeSet<PageId>,
+    pub failed: BTreeSet<PageId>,
     /// The most requests that the disk should have of it at once.
     pub depth: u32,
     pub clones: Vec<Cloning>,

@@ -11,9 +11,9 @@ use crate::store::chunks::overlay::Held;
 use crate::store::disk::{File, Op};
 use crate::store::{Parts, StoreError};
 use shards::journal::Attempt;
-use shards::sorted::SortedMap;
 use shards::{Buf, BufMut};
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
 use std::io;
 use wire::BLOCK_BYTES;
 
@@ -60,7 +60,7 @@ impl Gather {
 #[derive(Default)]
 pub struct Gatherer {
     /// By offset: writes that lack blocks, and their reads in flight.
-    incomplete: SortedMap<u64, (FileWrite, usize)>,
+    incomplete: BTreeMap<u64, (FileWrite, usize)>,
     /// Empty lists of completed writes, kept to reuse their memory.
     spare: Vec<Vec<Buf>>,
 }

@@ -14,14 +14,14 @@ use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind, WordTable, set};
 use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit, legacy, sharing};
 use shards::Buf;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 
 pub struct Encoder {
     checkpoint: CheckpointId,
     /// Small changes go to the delta log.
     logs_deltas: bool,
     /// The map pages that are written whole if they have deltas, to shorten the log.
-    compacted: SortedSet<PageId>,
+    compacted: BTreeSet<PageId>,
     pub writes: Vec<FileWrite>,
     /// The map pages in which an extent has got another place.
     pub remapped: Vec<PageId>,
@@ -35,7 +35,7 @@ impl Encoder {
     pub fn new(
         checkpoint: CheckpointId,
         logs_deltas: bool,
-        compacted: SortedSet<PageId>,
+        compacted: BTreeSet<PageId>,
         dirty_chunks: usize,
     ) -> Encoder {
         Encoder {

@@ -38,9 +38,8 @@ use scope::Flushes;
 pub(super) use scope::Scope;
 use shards::journal::Position;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedSet;
 use shards::{BLOCK_BYTES, Buf, Durability, Io, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use wire::ChunkId;
@@ -242,7 +241,7 @@ impl Writeback {
             needed.into_iter().all(|id| clone.behind <= scope.cut_of(id))
         };
         let clones = self.clones.extract_if(.., is_covered).collect();
-        let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { SortedSet::new() };
+        let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { BTreeSet::new() };
         compacted.iter().chain(&options.job.pages).for_each(|(id, number)| parts.chunks.pin(*id, *number));
         let pending = parts.chunks.pending.before(|id| scope.cut_of(id));
         let mut to_load =
@@ -263,7 +262,7 @@ impl Writeback {
             options,
             compacted,
             encoder: None,
-            failed: SortedSet::new(),
+            failed: BTreeSet::new(),
             depth: 0,
             clones,
             reserved: None,
@@ -296,7 +295,7 @@ impl Writeback {
     }
 
     /// Returns the map pages. The others need only be marked.
-    fn pages_to_compact(&self, parts: &mut Parts) -> SortedSet<PageId> {
+    fn pages_to_compact(&self, parts: &mut Parts) -> BTreeSet<PageId> {
         let (maps, tables) = parts.chunks.deltas.due_pages(&parts.disk.config, self.budget(parts.disk));
         tables.into_iter().for_each(|(kind, page)| parts.page_set(kind).touch(page));
         maps.into_iter()

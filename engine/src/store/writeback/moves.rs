@@ -21,7 +21,7 @@ use crate::store::space::Space;
 use crate::store::{EXTENT_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, sharing};
 use shards::journal::Position;
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
 /// A base must save the copy of so many blocks.
@@ -43,11 +43,11 @@ struct Move {
 
 #[derive(Default)]
 pub struct Moves {
-    moves: SortedMap<ExtentId, Move>,
+    moves: BTreeMap<ExtentId, Move>,
     /// By their new offsets in `data`: the blocks of optional moves.
-    expected: SortedMap<u64, (ExtentId, BlockCrc)>,
+    expected: BTreeMap<u64, (ExtentId, BlockCrc)>,
     /// Partial extents that get the blocks of their bases.
-    filled: SortedSet<u32>,
+    filled: BTreeSet<u32>,
     /// Pages whose optional moves would fail again.
     failed: Vec<PageId>,
 }

@@ -17,9 +17,8 @@ use crate::store::{
 };
 use shards::PushInPlace;
 use shards::mutant::{Mutant, on};
-use shards::sorted::Entry;
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use wire::{BLOCK_BYTES, ChunkId};
 
@@ -69,7 +68,7 @@ impl Block {
 }
 
 /// New extents of `data`, by chunk and the number of the extent within it.
-pub type Reserved = SortedMap<(ChunkId, u32), u32>;
+pub type Reserved = BTreeMap<(ChunkId, u32), u32>;
 
 /// Takes the extents for the due blocks of pending clones, whose plan comes later. By then an extent may be free because
 /// of a record that the checkpoint does not trim.

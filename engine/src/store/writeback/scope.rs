@@ -10,7 +10,7 @@ use crate::store::chunks::{Chunk, Chunks};
 use crate::store::pages::deltas::CHANGES_PER_PAGE;
 use crate::store::{EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, has_bit};
 use shards::journal::Position;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::ChunkId;
 
 /// Costs are counted in blocks, of which a disk transfers so many in the time of a request.
@@ -26,7 +26,7 @@ pub struct Scope {
     /// The records before this position had taken effect when it began.
     pub applied_before: Position,
     /// The chunks that it flushes up to there.
-    pub flushed: SortedSet<ChunkId>,
+    pub flushed: BTreeSet<ChunkId>,
 }
 
 /// The chunks that a checkpoint is asked to flush.
@@ -45,12 +45,7 @@ impl Scope {
 
     /// Writes all waiting blocks.
     pub fn all(applied_before: Position) -> Scope {
-        Scope {
-            cut: applied_before,
-            due_before: Scope::ALL_BLOCKS,
-            applied_before,
-            flushed: SortedSet::new(),
-        }
+        Scope { cut: applied_before, due_before: Scope::ALL_BLOCKS, applied_before, flushed: BTreeSet::new() }
     }
 
     pub fn bounded(chunks: &Chunks, applied_before: Position, budget: u64, flushes: Flushes) -> Scope {
@@ -83,7 +78,7 @@ impl Scope {
 }
 
 impl Flushes {
-    fn choose(self, chunks: &Chunks, budget: u64) -> SortedSet<ChunkId> {
+    fn choose(self, chunks: &Chunks, budget: u64) -> BTreeSet<ChunkId> {
         let cost_of = |group: &[ChunkId]| {
             let mut costs = Vec::new();
             group

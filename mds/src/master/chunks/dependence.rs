@@ -6,7 +6,7 @@ use crate::master::servers::Servers;
 use crate::server::Pace;
 use crate::state::{ChunkView, State};
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
@@ -43,13 +43,13 @@ pub struct Dependence {
     pub unreadable: Chunks,
     pub unwritable: Chunks,
     /// How many of all their chunks have each failure domain, number of replicas, and most replicas in a domain.
-    pub policies: SortedMap<(FailureDomain, u8, usize), u64>,
+    pub policies: BTreeMap<(FailureDomain, u8, usize), u64>,
     /// Bases that could not be decoded from the other servers that are up, each server taken alone.
     pub needed_bases: Chunks,
     /// Coded chunks that could not be read from those that are up and not in maintenance.
     pub undecodable: Chunks,
     /// Of the bases with a fragment on the servers, each with the most fragments in a domain.
-    pub encodings: SortedSet<(Encoding, FailureDomain, usize)>,
+    pub encodings: BTreeSet<(Encoding, FailureDomain, usize)>,
 }
 
 impl Dependence {

@@ -8,8 +8,8 @@ use super::sets::leave_out;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::{Context, Requester};
 use crate::state::{ChunkView, Internal, Reply, queries};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::cs_api::{ChunkSet, CsCommand};
 use wire::{ChunkId, CsId, Role, Sequence};
@@ -20,7 +20,7 @@ const HOLD: Duration = Duration::from_millis(100);
 
 /// The forks that have just begun, by their future ids.
 #[derive(Default)]
-pub struct Forks(SortedMap<ChunkId, Begun>);
+pub struct Forks(BTreeMap<ChunkId, Begun>);
 
 struct Begun {
     writer: Requester,

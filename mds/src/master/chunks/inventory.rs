@@ -7,9 +7,8 @@ use crate::report::chunk_state::ReportsDue;
 use crate::server::{Context, Requester};
 use crate::state::Internal;
 use roaring::RoaringTreemap;
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsCommand, CsReply};
 use wire::mds_api::Severity;
@@ -157,7 +156,7 @@ pub fn delete_chunks(cs: CsId, chunks: Vec<ChunkId>, registry: &CsRegistry, cx: 
     if registry.is_old_copy() {
         return;
     }
-    let mut by_conn: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
+    let mut by_conn: BTreeMap<ConnId, Vec<ChunkId>> = BTreeMap::new();
     for chunk in chunks {
         if let Some(conn) = registry.conn_for(cs, chunk)
             && !ancestors::is_needed(cs, chunk, registry, cx.state)

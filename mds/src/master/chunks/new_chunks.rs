@@ -9,7 +9,7 @@ use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::ChunkView;
 use shards::ConnId;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::cs_api::{CsCommand, NewChunks};
 use wire::{ChunkId, Role};
 
@@ -26,7 +26,7 @@ enum PendingChange {
 }
 
 #[derive(Default)]
-pub struct Announcements(SortedMap<ChunkId, PendingChange>);
+pub struct Announcements(BTreeMap<ChunkId, PendingChange>);
 
 impl Announcements {
     /// A fork has begun, or is asked for again: servers may have been away, or connected to another master.
@@ -50,7 +50,7 @@ impl Announcements {
 
     pub fn send(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         while !self.0.is_empty() {
-            let mut messages = SortedMap::new();
+            let mut messages = BTreeMap::new();
             for (chunk, pending_change) in std::iter::from_fn(|| self.0.pop_first()).take(MAX_CHUNKS) {
                 add(&mut messages, chunk, pending_change, registry, cx);
             }
@@ -62,7 +62,7 @@ impl Announcements {
 }
 
 fn add(
-    messages: &mut SortedMap<ConnId, NewChunks>,
+    messages: &mut BTreeMap<ConnId, NewChunks>,
     chunk: ChunkId,
     pending_change: PendingChange,
     registry: &CsRegistry,

@@ -19,7 +19,7 @@ pub use copysets::{RingPosition, has_copysets};
 pub use pool::{Availability, Pool, Random};
 
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::CsId;
 use wire::attribute::Policy;
 use wire::mds_api::FailureDomain;
@@ -85,7 +85,7 @@ impl Deviation {
 
     /// What is wrong for certain. Not the wrong tier if there is no right one: new files are on tier 0, and perhaps no server
     /// is. Nor a shared host that `per-domain` allows.
-    pub fn within(self, tiers: &SortedSet<u8>, policy: &Policy) -> Deviation {
+    pub fn within(self, tiers: &BTreeSet<u8>, policy: &Policy) -> Deviation {
         let wrong = Deviation { stacked: 0, ..self };
         if tiers.contains(&policy.tier) { wrong } else { wrong.on_any_tier() }
     }
@@ -150,13 +150,13 @@ pub fn places<'a>(
 
 /// How many of these servers each of their failure domains has.
 pub fn domain_sizes<'a>(servers: impl IntoIterator<Item = &'a CsView>, domain: FailureDomain) -> Vec<usize> {
-    let mut sizes = SortedMap::<_, usize>::new();
+    let mut sizes = BTreeMap::<_, usize>::new();
     servers.into_iter().for_each(|view| *sizes.entry(domain_of(view, domain)).or_default() += 1);
     sizes.into_values().collect()
 }
 
 /// The tiers of all servers that stay.
-pub fn tiers(servers: &SortedMap<CsId, CsView>) -> SortedSet<u8> {
+pub fn tiers(servers: &BTreeMap<CsId, CsView>) -> BTreeSet<u8> {
     servers.values().filter(|v| !v.leaving).map(|v| v.tier).collect()
 }
 
@@ -342,7 +342,7 @@ mod tests {
         let mut r = random();
         for _ in 0..200 {
             let chosen = pick_some(&all, &POLICY, 3, 3, &mut r).unwrap();
-            let hosts: SortedSet<u32> = chosen.iter().map(|c| c.0 / 3).collect();
+            let hosts: BTreeSet<u32> = chosen.iter().map(|c| c.0 / 3).collect();
             assert_eq!((hosts.len(), deviation(&all, &chosen, &POLICY)), (3, Deviation::default()));
         }
         let one_host: Vec<CsView> = (0..3).map(|i| view(i, 1, 0, 50)).collect();
@@ -356,7 +356,7 @@ mod tests {
         let all: Vec<CsView> =
             (0..60).map(|i| at(&format!("a.1.r{}", i % 3), view(i, i as u8, 0, 50))).collect();
         let pool = Pool::new(all.iter().map(|view| (view.clone(), Availability::Open)), 4);
-        let racks = |set: &[CsId]| SortedSet::from_iter(set.iter().map(|cs| cs.0 % 3)).len();
+        let racks = |set: &[CsId]| BTreeSet::from_iter(set.iter().map(|cs| cs.0 % 3)).len();
         let mut r = random();
         for _ in 0..100 {
             assert_eq!(racks(&pool.place(&policy, (3, 3), &[], &|_| true, &mut r).unwrap()), 3);
@@ -377,7 +377,7 @@ mod tests {
         let mut r = random();
         for _ in 0..200 {
             let chosen = pick_some(&all, &policy, 3, 3, &mut r).unwrap();
-            let hosts: SortedSet<[u8; 16]> = views(&all, &chosen).iter().map(|v| v.host_id).collect();
+            let hosts: BTreeSet<[u8; 16]> = views(&all, &chosen).iter().map(|v| v.host_id).collect();
             assert_eq!((hosts.len(), deviation(&all, &chosen, &policy).shared), (3, 1));
         }
     }
@@ -533,7 +533,7 @@ mod tests {
             all in any_cluster(), policy in any_policy(), seed in any::<u64>()
         ) {
             let chosen = pick_some(&all, &policy, policy.normal.into(), 1, &mut seeded(seed)).unwrap();
-            let distinct: SortedSet<CsId> = chosen.iter().copied().collect();
+            let distinct: BTreeSet<CsId> = chosen.iter().copied().collect();
             prop_assert_eq!(distinct.len(), chosen.len());
             prop_assert_eq!(chosen.len(), all.len().min(policy.normal.into()));
             let mut domains: Vec<&CsView> = Vec::new();

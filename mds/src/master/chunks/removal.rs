@@ -10,8 +10,8 @@ use crate::server::{Context, Pace, Requester, Waiter};
 use crate::state::{
     ChunkView, CodingOp, Command, CsRecord, Internal, Refusal, SetAction, SetChange, queries,
 };
-use shards::sorted::SortedMap;
 use shards::{Timestamp, plural};
+use std::collections::BTreeMap;
 use wire::mds_api::{MdsReply, RemovalStat};
 use wire::{ChunkId, CsId, Status};
 
@@ -26,7 +26,7 @@ const FORGOTTEN_AT_ONCE: usize = 16_384;
 #[derive(Default)]
 pub struct Removals {
     scans: DependenceScans,
-    drops: SortedMap<CsId, Dropping>,
+    drops: BTreeMap<CsId, Dropping>,
 }
 
 /// A server that loses its replicas and fragments before it is dropped.

@@ -56,10 +56,9 @@ use rebalancer::Rebalancer;
 use roaring::RoaringTreemap;
 use round::Round;
 use senders::Senders;
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use space::FreeSpace;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use targets::{copy_to, move_closer, new_place};
 use wire::{ChunkId, CsId, Epoch, Role};
@@ -152,15 +151,15 @@ struct Fill {
 #[derive(Default)]
 pub struct Repair {
     queue: Queue,
-    fills: SortedMap<ChunkId, Fill>,
+    fills: BTreeMap<ChunkId, Fill>,
     /// Changes in flight; those that add a learner with the slots they take.
-    proposed: SortedMap<ChunkId, Option<(Source, CsId, Priority)>>,
+    proposed: BTreeMap<ChunkId, Option<(Source, CsId, Priority)>>,
     /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
     unplaceable: RoaringTreemap,
     /// Goes through them when they are to be tried again.
     unplaceable_round: Round,
     /// Chunks with surplus replicas for which a server has refused a write. They don't stay as extent sources.
-    out_of_space: SortedSet<ChunkId>,
+    out_of_space: BTreeSet<ChunkId>,
     /// Changed servers, and how far their chunks have been read.
     news: VecDeque<(CsId, Round)>,
     /// The last shard that was considered for copies: the next step begins after it.
@@ -180,11 +179,11 @@ pub struct Repair {
     /// The world when the last scan began, if nothing has had to be done since.
     calm_at: Option<Version>,
     /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
-    unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
+    unfilled: BTreeMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server is no longer suspected.
-    on_suspects: SortedMap<CsId, SortedSet<ChunkId>>,
+    on_suspects: BTreeMap<CsId, BTreeSet<ChunkId>>,
     /// Chunks whose last in-sync replica has damaged blocks that it may not give up yet.
-    held_up: SortedSet<ChunkId>,
+    held_up: BTreeSet<ChunkId>,
 }
 
 enum Plan {
@@ -679,7 +678,7 @@ impl Repair {
             }
             self.last_source = Some(source);
             // The search for a branch that can go may read a thousand related clones, so it fails only once for each family.
-            let mut searched = SortedSet::new();
+            let mut searched = BTreeSet::new();
             for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
                 let priority = urgency.priority();
                 if tries == 0 || !scheduler.may_send(source, priority) {
@@ -983,7 +982,7 @@ impl Repair {
 }
 
 /// Whether a server has recently failed to fill another one.
-fn has_failed(unfilled: &SortedMap<(CsId, CsId), (u8, Timestamp)>, cs: CsId, now: Timestamp) -> bool {
+fn has_failed(unfilled: &BTreeMap<(CsId, CsId), (u8, Timestamp)>, cs: CsId, now: Timestamp) -> bool {
     let mut failures = unfilled.range((cs, CsId(0))..).take_while(|((by, _), _)| *by == cs);
     failures.any(|(_, (_, at))| now.since(*at) < TRY_AGAIN_AFTER)
 }

@@ -6,7 +6,7 @@
 //! - it begins only while these are fewer than its limit, at the shard that sends and at the server that receives.
 
 use crate::state::{State, config};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::{CsId, ShardIndex};
 
 /// Chunks that one shard seals, attaches or thaws at a time.
@@ -67,14 +67,14 @@ impl Counts {
 
 pub struct Scheduler {
     limits: Limits,
-    from: SortedMap<Source, Counts>,
-    to: SortedMap<CsId, Counts>,
+    from: BTreeMap<Source, Counts>,
+    to: BTreeMap<CsId, Counts>,
     all: Counts,
 }
 
 impl Scheduler {
     pub fn new(limits: Limits) -> Scheduler {
-        Scheduler { limits, from: SortedMap::new(), to: SortedMap::new(), all: Counts::default() }
+        Scheduler { limits, from: BTreeMap::new(), to: BTreeMap::new(), all: Counts::default() }
     }
 
     /// Counts a copy that runs or begins. A fragment is computed from many servers, and has no source.

@@ -8,7 +8,7 @@ use crate::master::servers::Servers;
 use crate::server::Requester;
 use crate::state::{ChunkView, Cluster, SetAction, SetChange, SetOutcome};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::{ChunkId, CsId, Epoch, Role};
 
 /// Changes in one proposal.
@@ -28,7 +28,7 @@ pub struct SetQueue {
     queued: Vec<(SetChange, Option<u64>)>,
     /// The groups that the changes in flight belong to, in their order.
     in_flight: Option<Vec<(ChunkId, Option<u64>)>>,
-    groups: SortedMap<u64, Group>,
+    groups: BTreeMap<u64, Group>,
     next_group: u64,
 }
 

@@ -12,8 +12,8 @@ use crate::master::servers::registry::CsRegistry;
 use crate::master::waiting::{Deadline, Waiting};
 use crate::server::{Context, Requester};
 use crate::state::{ChunkView, State, queries};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{
     ClientNote, DEFAULT_ACL_XATTR, FileKind, MdsReply, MdsRequest, MirrorRequest, PosixChange, TrashRequest,
@@ -29,9 +29,9 @@ const RECALL_AGAIN: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct Delegations {
     /// Those that are proposed but not applied yet, by log index.
-    delegating: SortedMap<u64, (FileId, ClientId)>,
+    delegating: BTreeMap<u64, (FileId, ClientId)>,
     /// When clients were last asked to give directories back, by lease.
-    recalled: SortedMap<LeaseId, Timestamp>,
+    recalled: BTreeMap<LeaseId, Timestamp>,
 }
 
 impl Delegations {

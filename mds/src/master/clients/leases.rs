@@ -4,8 +4,8 @@ use super::sessions::Sessions;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::{Context, Waiter};
 use crate::state::{Command, Internal, config};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::cs_api::{CsCommand, MOST_REVOKED};
 use wire::mds_api::ClientNote;
@@ -14,7 +14,7 @@ use wire::{ClientId, LeaseId};
 #[derive(Default)]
 pub struct Leases {
     /// When this master first saw each revoked lease.
-    revoking_since: SortedMap<LeaseId, Timestamp>,
+    revoking_since: BTreeMap<LeaseId, Timestamp>,
 }
 
 impl Leases {
@@ -65,7 +65,7 @@ pub fn revoke(
     let leases = &leases[leases.len().saturating_sub(MOST_REVOKED)..];
     let command = CsCommand::Revoke { leases: leases.iter().map(|(lease, _)| *lease).collect() };
     cx.command_all(&mut registry.conns(), &command);
-    let mut by_client: SortedMap<ClientId, Vec<LeaseId>> = SortedMap::new();
+    let mut by_client: BTreeMap<ClientId, Vec<LeaseId>> = BTreeMap::new();
     // One whose session has ended asks for its leases again, and keeps the files that nobody else has written to.
     for (lease, client) in leases.iter().filter(|(_, client)| cx.state.leases().session_exists(*client)) {
         by_client.entry(*client).or_default().push(*lease);

@@ -13,8 +13,8 @@
 
 use crate::master::servers::topology::Topology;
 use crate::server::Context;
-use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::LatencyStat;
@@ -58,7 +58,7 @@ impl Alive {
 
 #[derive(Default)]
 pub struct Sessions {
-    alive: SortedMap<ClientId, Alive>,
+    alive: BTreeMap<ClientId, Alive>,
 }
 
 impl Sessions {

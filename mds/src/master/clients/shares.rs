@@ -7,7 +7,7 @@
 
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::usage::Throughput;
 use wire::{ClientId, FileId};
@@ -39,13 +39,13 @@ struct Member {
 #[derive(Default)]
 struct Directory {
     limit: Throughput,
-    members: SortedMap<ClientId, Member>,
+    members: BTreeMap<ClientId, Member>,
     dealt_at: Timestamp,
 }
 
 #[derive(Default)]
 pub struct Shares {
-    directories: SortedMap<FileId, Directory>,
+    directories: BTreeMap<FileId, Directory>,
     reviewed: FileId,
     /// Shares that have changed, for clients that have not asked.
     news: Vec<(ClientId, FileId, Throughput)>,

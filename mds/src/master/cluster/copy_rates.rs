@@ -4,7 +4,7 @@
 use crate::master::servers::Servers;
 use crate::state::config;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 use wire::extents::EXTENT_BYTES;
@@ -69,7 +69,7 @@ impl Disk {
 
 #[derive(Default)]
 pub struct CopyRates {
-    disks: SortedMap<CsId, Disk>,
+    disks: BTreeMap<CsId, Disk>,
     /// `mds.repl.max_rate`: the rates under one limit say nothing about those under another.
     limit: u64,
 }

@@ -4,7 +4,7 @@ use crate::master::chunks::repair::Repair;
 use crate::report::space::{self, Filling};
 use crate::server::Context;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::cs_api::Space;
 use wire::mds_api::Severity;
@@ -15,7 +15,7 @@ pub const COMPLAIN_AGAIN: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct Events {
     /// When entries that would come again and again were last written, by what they are about.
-    logged: SortedMap<&'static str, Timestamp>,
+    logged: BTreeMap<&'static str, Timestamp>,
 
     filling: Filling,
     /// Whether the last entry about replication says that it started.

@@ -11,7 +11,7 @@ use crate::server::site_reports::REPORT_LASTS;
 use crate::state::{Site, TwoSites, config};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::MdsId;
 
@@ -29,7 +29,7 @@ const LAGS_AFTER: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub struct Leadership {
     /// Whom each other server has heard, and when it has said so.
-    heard_by: SortedMap<MdsId, (Vec<MdsId>, Timestamp)>,
+    heard_by: BTreeMap<MdsId, (Vec<MdsId>, Timestamp)>,
     has_lost_since: Option<Timestamp>,
     calm_since: Option<Timestamp>,
     /// What was committed at the last look at the preferred site, and when that was.

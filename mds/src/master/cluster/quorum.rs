@@ -11,7 +11,7 @@ use crate::raft::consensus::MemberProgress;
 use crate::server::Context;
 use crate::state::{Internal, MdsRecord, Refusal, no_such_mds};
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::mds_api::{MdsInfo, MdsLoad, Severity};
@@ -28,13 +28,13 @@ const PING_LASTS: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub struct Quorum {
     /// Since when servers lag behind; `None` once the event log says so.
-    lagging: SortedMap<MdsId, Option<Timestamp>>,
+    lagging: BTreeMap<MdsId, Option<Timestamp>>,
     /// What the other metadata servers use.
-    loads: SortedMap<MdsId, MdsLoad>,
+    loads: BTreeMap<MdsId, MdsLoad>,
     /// Whether the journals of metadata servers fill up, as snapshots that would shorten them can't be written.
-    stuck: SortedMap<MdsId, bool>,
+    stuck: BTreeMap<MdsId, bool>,
     /// When servers have pinged whose last ping shows a disk that hangs.
-    hung_at: SortedMap<MdsId, Timestamp>,
+    hung_at: BTreeMap<MdsId, Timestamp>,
 }
 
 impl Quorum {
@@ -143,10 +143,10 @@ impl Quorum {
 /// Enters the servers of the first quorum into the state, and this server's address if it has changed.
 pub fn complete_first_quorum(cx: &mut Context<'_>) {
     let control = cx.config.control.clone();
-    let known: SortedMap<MdsId, (SocketAddr, SocketAddr)> =
+    let known: BTreeMap<MdsId, (SocketAddr, SocketAddr)> =
         cx.state.cluster().mds_list().map(|(id, r)| (id, (r.addr, r.raft_addr))).collect();
     let mine = (control.addr, control.raft_addr);
-    let mut missing: SortedMap<MdsId, (SocketAddr, SocketAddr)> = control
+    let mut missing: BTreeMap<MdsId, (SocketAddr, SocketAddr)> = control
         .peers
         .iter()
         .filter(|p| control.bootstrap && !known.contains_key(&p.id) && !cx.removed.contains(&p.id))

@@ -10,9 +10,8 @@ use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::State;
 use ::metrics::{MDS_PORTS, PORTS, Program, Target};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::cs_api::CsCommand;
@@ -31,7 +30,7 @@ pub struct Targets {
     /// The setting, as the chunk servers were told it.
     port: Option<u16>,
     /// A server that is down stays here, so that Prometheus misses it.
-    servers: SortedMap<CsId, SocketAddr>,
+    servers: BTreeMap<CsId, SocketAddr>,
     /// The clients whose sessions have expired, and when. One leaves this list when a successor takes its `instance`.
     lost: Vec<(Target, Timestamp)>,
 }
@@ -40,7 +39,7 @@ impl Targets {
     pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         let port = cx.state.cluster().metrics_port();
         if std::mem::replace(&mut self.port, port) != port {
-            self.servers = SortedMap::default();
+            self.servers = BTreeMap::default();
             self.lost.clear();
             members(cx.state).for_each(|(cs, _)| self.tell_server(cs, FIRST, registry, cx));
         }

@@ -9,7 +9,7 @@ use crate::master::servers::registry::CsRegistry;
 use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Internal, Refusal, config};
 use shards::ConnId;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::level::needs_level;
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};
 use wire::{CsId, FeatureLevel, MdsId, Status};
@@ -48,7 +48,7 @@ pub fn versions(registry: &CsRegistry, sessions: &Sessions, cx: &Context<'_>) ->
     let release = |conn: ConnId| cx.net.agreed(conn).map(|agreed| agreed.release.clone());
     // A removed server applies the log until the quorum has let it go.
     let listed = cx.state.cluster().mds_list().map(|(id, _)| id);
-    let mds: SortedSet<MdsId> = listed.chain(cx.consensus.members().iter().map(|(id, _)| *id)).collect();
+    let mds: BTreeSet<MdsId> = listed.chain(cx.consensus.members().iter().map(|(id, _)| *id)).collect();
     let mds = mds.into_iter().map(|id| Program {
         role: ProgramRole::Mds,
         id: id.0,

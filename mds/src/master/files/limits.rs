@@ -10,8 +10,8 @@ use crate::master::clients::shares::Shares;
 use crate::server::{Context, Requester};
 use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp, Tree, queries};
 use shards::numbers::ByNumber;
-use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{
     ClientNote, FsStat, MAX_SHARED_CHUNKS, MdsReply, MdsRequest, MirrorRequest, PosixChange, SnapshotRequest,
@@ -457,7 +457,7 @@ impl LimitWatch {
         }
         let mut limits: Vec<_> =
             files.iter().map(|(file, _)| (*file, self.all_limits_of(*file, state))).collect();
-        let mut used = SortedMap::<FileId, (FileId, Throughput)>::new();
+        let mut used = BTreeMap::<FileId, (FileId, Throughput)>::new();
         for ((file, counts), (_, limits)) in files.iter().zip(&limits) {
             for (directory, _) in &limits.shares {
                 let (_, sum) = used.entry(*directory).or_insert((*file, Throughput::default()));

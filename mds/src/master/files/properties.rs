@@ -33,8 +33,8 @@ pub fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), 
         Some(value) if name == property::ENCODING => {
             crate::master::chunks::coding::check_encoding(*file, value, servers)
         }
-        Some(_) if known.level() > state.level() => {
-            Err(refusal(Status::NotSupported, wire::level::needs_level(name, known.level(), state.level())))
+        Some(_) if known.level > state.level() => {
+            Err(refusal(Status::NotSupported, wire::level::needs_level(name, known.level, state.level())))
         }
         _ => Ok(()),
     }

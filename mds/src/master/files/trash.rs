@@ -6,8 +6,8 @@ use crate::master::chunks::repair::Repair;
 use crate::server::{Context, MAX_SKEW_MS, Waiter};
 use crate::state::{ChunkView, Command, Op, State, TrashOp, config, queries};
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{Timestamp, plural};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::mds_api::{FailureDomain, MAX_TRASH_BATCH, Severity};
 use wire::property::TRASH;
@@ -84,7 +84,7 @@ impl EarlyExpiry {
             *self = EarlyExpiry::default();
             return;
         }
-        let files = self.search(Shortage { pool, is_full: &is_full, domains: SortedMap::new() }, cx.state);
+        let files = self.search(Shortage { pool, is_full: &is_full, domains: BTreeMap::new() }, cx.state);
         if let Some(first) = files.first() {
             self.is_exhausted = false;
             self.deleted_at = now;
@@ -138,7 +138,7 @@ struct Shortage<'a> {
     pool: &'a Pool,
     is_full: &'a dyn Fn(&CsView) -> bool,
     /// For each kind of failure domain: how many there are, and how many have room.
-    domains: SortedMap<FailureDomain, (usize, usize)>,
+    domains: BTreeMap<FailureDomain, (usize, usize)>,
 }
 
 impl Shortage<'_> {
@@ -160,7 +160,7 @@ impl Shortage<'_> {
                 |view: &&CsView| !view.leaving && self.pool.availability(view.cs) != Availability::Gone;
             let domains = |counts: &dyn Fn(&CsView) -> bool| {
                 let servers = self.pool.servers().values().filter(stays).filter(|view| counts(view));
-                servers.map(|view| domain_of(view, kind)).collect::<SortedSet<_>>().len()
+                servers.map(|view| domain_of(view, kind)).collect::<BTreeSet<_>>().len()
             };
             (domains(&|_| true), domains(&|view| !(self.is_full)(view)))
         })

@@ -5,14 +5,14 @@
 
 use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Op, queries};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::FileId;
 use wire::mds_api::{AttrChange, MdsRequest};
 
 #[derive(Default)]
 pub struct Truncations {
     /// The log index of each file's step that is not applied yet.
-    steps: SortedMap<FileId, u64>,
+    steps: BTreeMap<FileId, u64>,
 }
 
 impl Truncations {

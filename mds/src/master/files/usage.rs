@@ -6,8 +6,8 @@ use crate::server::Requester;
 use crate::server::{Context, Waiter};
 use crate::state::usage::{Figures, Part};
 use crate::state::{ALL_INDEXES, Changes, Command, Internal, NameWalk, Op, Refusal, SpaceOp, State, config};
-use shards::sorted::SortedSet;
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use wire::mds_api::{FileKind, MdsReply, is_volume};
 use wire::usage::records::{Activity, HOUR_MS, RecordKey, RecordPage, RecordQuery, UsageRecord};
 use wire::usage::{MAX_FILES, UsageReply};
@@ -29,9 +29,9 @@ pub struct UsageWatch {
     walk: Option<String>,
     walked: u32,
     /// Files that may have become volumes, or larger ones.
-    changed: SortedSet<FileId>,
+    changed: BTreeSet<FileId>,
     /// Files and directories that were renamed, and the one whose names are being visited, with the last of those.
-    moved: SortedSet<FileId>,
+    moved: BTreeSet<FileId>,
     moved_walk: Option<(FileId, String)>,
     /// The log index of the last entry that closes or expires.
     proposed: u64,

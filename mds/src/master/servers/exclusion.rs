@@ -7,7 +7,7 @@ use super::changes::Change;
 use crate::state::{State, config};
 use health::Cause;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 
@@ -44,9 +44,9 @@ struct Fault {
 
 #[derive(Default)]
 pub struct Exclusions {
-    periods: SortedMap<CsId, Period>,
-    faults: SortedMap<CsId, Fault>,
-    suspected_at: SortedMap<CsId, Timestamp>,
+    periods: BTreeMap<CsId, Period>,
+    faults: BTreeMap<CsId, Fault>,
+    suspected_at: BTreeMap<CsId, Timestamp>,
     changes: Vec<(CsId, Change)>,
 }
 

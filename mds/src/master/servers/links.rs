@@ -13,8 +13,8 @@ use crate::server::Context;
 use crate::state::State;
 use health::{BadLink, LinkFault};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::cs_api::CsCommand;
 use wire::progress::{PathState, Probe, ProbeReport, SLOW_FLOOR, overdue_after};
@@ -120,9 +120,9 @@ impl Link {
 
 #[derive(Default)]
 pub struct Links {
-    by_ends: SortedMap<Ends, Link>,
+    by_ends: BTreeMap<Ends, Link>,
     /// When a witness has last reached each suspect.
-    reached_at: SortedMap<CsId, Timestamp>,
+    reached_at: BTreeMap<CsId, Timestamp>,
 }
 
 impl Links {
@@ -233,7 +233,7 @@ fn review(link: &mut Link, servers: Servers<'_>) -> bool {
     link.judge(outcome.unwrap_or(Outcome::Unclear), servers.now)
 }
 
-fn begin_probes(links: &mut SortedMap<Ends, Link>, registry: &CsRegistry, cx: &mut Context<'_>) {
+fn begin_probes(links: &mut BTreeMap<Ends, Link>, registry: &CsRegistry, cx: &mut Context<'_>) {
     let now = cx.now();
     let running = links.values().filter(|link| link.probe.is_some()).count();
     let mut due =

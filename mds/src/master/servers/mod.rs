@@ -20,7 +20,7 @@ use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{CsRecord, Liveness, Site, State, config};
 use registry::CsRegistry;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 use wire::cs_api::Space;
@@ -81,7 +81,7 @@ impl<'a> Servers<'a> {
     }
 
     /// All chunk servers that have ever registered and were not dropped.
-    pub fn views(&self) -> SortedMap<CsId, CsView> {
+    pub fn views(&self) -> BTreeMap<CsId, CsView> {
         self.entries(members(self.state).map(|(cs, _)| cs)).map(|(view, _)| (view.cs, view)).collect()
     }
 
@@ -145,7 +145,7 @@ impl<'a> Servers<'a> {
             offline: usize,
             is_missed: bool,
         }
-        let mut hosts = SortedMap::<[u8; 16], Host>::new();
+        let mut hosts = BTreeMap::<[u8; 16], Host>::new();
         // Under `per-domain` nothing is rebuilt for a site that is down, so it needs no pause.
         let sites =
             self.state.cluster().two_sites().filter(|_| self.state.namespace().root_policy().is_capped());

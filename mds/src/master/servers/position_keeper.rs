@@ -11,7 +11,7 @@ use crate::master::chunks::placement::{self, Availability, CsView};
 use crate::server::Context;
 use crate::state::{CsRecord, Internal, Liveness, PositionChange, RingPosition};
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::CsId;
 
@@ -54,14 +54,14 @@ impl PositionKeeper {
 }
 
 /// The ring positions as a [`placement::Pool`] holds them.
-pub fn of_pool(servers: Servers<'_>) -> SortedMap<CsId, placement::RingPosition> {
+pub fn of_pool(servers: Servers<'_>) -> BTreeMap<CsId, placement::RingPosition> {
     with_holders(servers.state.cluster().ring_positions().all(), servers)
 }
 
 fn with_holders(
     ring_positions: impl Iterator<Item = (CsId, RingPosition)>,
     servers: Servers<'_>,
-) -> SortedMap<CsId, placement::RingPosition> {
+) -> BTreeMap<CsId, placement::RingPosition> {
     let of = |(cs, ring_position): (CsId, RingPosition)| {
         let CsRecord { host_id, location, tier, .. } = servers.state.cluster().cs(cs)?.clone();
         let holder = CsView { cs, host_id, location, tier, ..CsView::default() };
@@ -86,7 +86,7 @@ fn present(servers: Servers<'_>) -> Vec<Present<'_>> {
         !record.draining && servers.fitness(*cs).availability() != Availability::Gone
     };
     let all: Vec<(CsId, &CsRecord)> = members(servers.state).filter(is_present).collect();
-    let mut tiers = SortedMap::<u8, (u128, u128)>::new();
+    let mut tiers = BTreeMap::<u8, (u128, u128)>::new();
     for (cs, record) in &all {
         let sums = tiers.entry(record.tier).or_default();
         *sums = (sums.0 + held(*cs), sums.1 + space(*cs));
@@ -106,7 +106,7 @@ pub fn changes(servers: Servers<'_>, max_partners: usize, wall_ms: u64) -> Vec<P
     if !needs_positions {
         return Vec::new();
     }
-    let mut ring_positions: SortedMap<CsId, RingPosition> = stored
+    let mut ring_positions: BTreeMap<CsId, RingPosition> = stored
         .all()
         .filter_map(|(cs, ring_position)| Some((cs, kept(cs, ring_position, servers, wall_ms)?)))
         .collect();
@@ -119,7 +119,7 @@ pub fn changes(servers: Servers<'_>, max_partners: usize, wall_ms: u64) -> Vec<P
     for server in present(servers) {
         ring_position(&server, &missed, &mut ring_positions, servers);
     }
-    let known: SortedSet<CsId> =
+    let known: BTreeSet<CsId> =
         stored.all().map(|(cs, _)| cs).chain(ring_positions.keys().copied()).collect();
     let now = known.into_iter().map(|cs| (cs, ring_positions.get(&cs).copied()));
     now.filter(|(cs, ring_position)| stored.of(*cs) != *ring_position).collect()
@@ -148,7 +148,7 @@ fn kept(cs: CsId, ring_position: RingPosition, servers: Servers<'_>, wall_ms: u6
 fn ring_position(
     server: &Present<'_>,
     missed: &[CsId],
-    ring_positions: &mut SortedMap<CsId, RingPosition>,
+    ring_positions: &mut BTreeMap<CsId, RingPosition>,
     servers: Servers<'_>,
 ) {
     let cluster = servers.state.cluster();
@@ -184,7 +184,7 @@ fn ring_position(
 /// For a single disk that joins a cluster with data. Those that come together are spread evenly by their ids.
 fn cheapest_number(
     server: &Present<'_>,
-    ring_positions: &SortedMap<CsId, RingPosition>,
+    ring_positions: &BTreeMap<CsId, RingPosition>,
     servers: Servers<'_>,
 ) -> Option<CsId> {
     let state = servers.state;
@@ -213,11 +213,11 @@ fn cheapest_number(
 }
 
 /// The server's id, unless another one has taken that ring position while it was away.
-fn free_number(cs: CsId, ring_positions: &SortedMap<CsId, RingPosition>, servers: Servers<'_>) -> CsId {
+fn free_number(cs: CsId, ring_positions: &BTreeMap<CsId, RingPosition>, servers: Servers<'_>) -> CsId {
     if ring_positions.values().all(|ring_position| ring_position.number != cs) {
         return cs;
     }
-    let taken: SortedSet<CsId> = ring_positions.values().map(|ring_position| ring_position.number).collect();
+    let taken: BTreeSet<CsId> = ring_positions.values().map(|ring_position| ring_position.number).collect();
     let free = servers.state.cluster().cs_list().map(|(id, _)| id).filter(|id| !taken.contains(id));
     free.last().expect("there are more servers than seats while one has none")
 }

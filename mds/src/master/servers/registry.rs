@@ -15,8 +15,8 @@ use crate::master::chunks::placement::CsView;
 use crate::server::Context;
 use crate::state::{ChunkView, CsRecord, Liveness, State};
 use shards::service::OLD_COPY;
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use wire::cs_api::{ChunkSet, LatencyStat, Load, Space};
@@ -58,14 +58,14 @@ struct Rates {
 
 #[derive(Default)]
 struct Server {
-    shards: SortedMap<ShardIndex, Session>,
-    addrs: SortedMap<ShardIndex, SocketAddr>,
+    shards: BTreeMap<ShardIndex, Session>,
+    addrs: BTreeMap<ShardIndex, SocketAddr>,
     /// As last reported: a server that is away for a moment takes no space with it.
-    spaces: SortedMap<ShardIndex, Space>,
+    spaces: BTreeMap<ShardIndex, Space>,
     /// The last incarnation whose journal was accepted.
-    latest: SortedMap<ShardIndex, u64>,
+    latest: BTreeMap<ShardIndex, u64>,
     /// Journal positions in batches, as last reported.
-    journals: SortedMap<ShardIndex, u64>,
+    journals: BTreeMap<ShardIndex, u64>,
     shard_count: u16,
     flags: String,
     /// Since when not all shards are registered; `None` while active.
@@ -123,11 +123,11 @@ pub enum NotAdmitted {
 
 #[derive(Default)]
 pub struct CsRegistry {
-    servers: SortedMap<CsId, Server>,
+    servers: BTreeMap<CsId, Server>,
     /// Which shard each connection is.
-    by_conn: SortedMap<ConnId, (CsId, ShardIndex)>,
+    by_conn: BTreeMap<ConnId, (CsId, ShardIndex)>,
     /// The shard that has last registered at each address.
-    by_addr: SortedMap<SocketAddr, (CsId, ShardIndex)>,
+    by_addr: BTreeMap<SocketAddr, (CsId, ShardIndex)>,
     since: Timestamp,
     /// [`GRACE`], and more in a large cluster.
     pub grace: Duration,
@@ -136,9 +136,9 @@ pub struct CsRegistry {
     /// Grows whenever a session may have made a server able or unable to take new replicas.
     version: u64,
     /// Servers that hold chunks newer than the state.
-    ahead: SortedSet<CsId>,
+    ahead: BTreeSet<CsId>,
     /// Servers that were dropped under this master.
-    dropped_at: SortedMap<CsId, Timestamp>,
+    dropped_at: BTreeMap<CsId, Timestamp>,
     pub exclusions: Exclusions,
     pub links: super::links::Links,
 }

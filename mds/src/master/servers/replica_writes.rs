@@ -3,7 +3,6 @@
 
 use super::registry::CsRegistry;
 use crate::server::Context;
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +19,7 @@ pub struct ReplicaWrites {
     next_round_at: Timestamp,
     /// The rest of the present round.
     to_ask: Vec<ConnId>,
-    shards: SortedMap<(CsId, ShardIndex), Count>,
+    shards: BTreeMap<(CsId, ShardIndex), Count>,
 }
 
 #[derive(Clone, Copy)]

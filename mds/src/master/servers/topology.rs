@@ -8,7 +8,7 @@ use super::registry::CsRegistry;
 use crate::master::chunks::placement::Pool;
 use crate::state::{State, config, room_of};
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use wire::CsId;
 
@@ -17,9 +17,9 @@ const REFRESHED_PER_TICK: usize = 64;
 #[derive(Default)]
 pub struct Topology {
     pool: Pool,
-    by_host: SortedMap<String, Vec<CsId>>,
+    by_host: BTreeMap<String, Vec<CsId>>,
     /// Empty unless the servers are in several rooms. The number changes with it.
-    by_room: SortedMap<String, Vec<CsId>>,
+    by_room: BTreeMap<String, Vec<CsId>>,
     rooms_version: u64,
     /// What all servers were last read at: the registry's version, and the servers in maintenance.
     read_at: Option<(u64, Vec<CsId>)>,
@@ -76,7 +76,7 @@ impl Topology {
                 false => self.by_host.entry(record.host.clone()).or_default().push(cs),
             }
         }
-        let mut by_room = SortedMap::<String, Vec<CsId>>::new();
+        let mut by_room = BTreeMap::<String, Vec<CsId>>::new();
         for (cs, record) in super::members(state).filter(|(_, record)| !record.location.is_empty()) {
             by_room.entry(room_of(&record.location).into()).or_default().push(cs);
         }

@@ -12,7 +12,6 @@ use crate::state::table::Table;
 use crate::state::verify::{ROW_HAS_CHUNK, Report, require};
 use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sorted::SortedMap;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ChunkId, CsId};
 
@@ -71,7 +70,7 @@ pub struct Coded {
     /// Base and chunk.
     users: CowSet<(ChunkId, ChunkId)>,
     copies: CowSet<(CsId, ChunkId)>,
-    copy_counts: SortedMap<CsId, u64>,
+    copy_counts: BTreeMap<CsId, u64>,
     totals: Totals,
 }
 

@@ -6,7 +6,7 @@ use crate::state::cluster::SiteOfServers;
 use crate::state::table::Table;
 use crate::state::verify::Report;
 use roaring::RoaringTreemap;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::{ChunkId, CsId};
 
 /// Replicas that are entered at once while a snapshot is read.
@@ -14,7 +14,7 @@ const BATCH: usize = 200_000;
 
 #[derive(Clone, Default)]
 pub(super) struct ReplicaIndex {
-    on_cs: SortedMap<CsId, RoaringTreemap>,
+    on_cs: BTreeMap<CsId, RoaringTreemap>,
     waiting: u64,
     /// In a cluster with two sites.
     coverage: Option<Coverage>,

@@ -33,8 +33,7 @@ use events::EventLog;
 use nodes::Nodes;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedSet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::Certificate;
@@ -110,7 +109,7 @@ pub struct Cluster {
     cluster_info: ClusterInfo,
     /// Chunk servers from before the cluster had an identity that no old log entry has confirmed. Only stored, for the last
     /// release and for digests.
-    unstamped: SortedSet<CsId>,
+    unstamped: BTreeSet<CsId>,
     cs: BTreeMap<CsId, CsRecord>,
     next_cs: u32,
     mds: BTreeMap<MdsId, MdsRecord>,
@@ -215,7 +214,7 @@ impl Cluster {
     }
 
     #[cfg(test)]
-    pub fn unstamped(&self) -> &SortedSet<CsId> {
+    pub fn unstamped(&self) -> &BTreeSet<CsId> {
         &self.unstamped
     }
 

@@ -12,7 +12,7 @@ use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Sma
 use crate::state::legacy;
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::{ClusterId, ClusterInfo, CsId, FeatureLevel};
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster 
     let Small { revoked: _, cs, mds, config, believed_timeout_ms, membership, license } = small;
     Cluster {
         cluster_info: legacy::FIRST,
-        unstamped: SortedSet::new(),
+        unstamped: BTreeSet::new(),
         cs,
         next_cs: counters.next_cs,
         mds,

@@ -3,7 +3,7 @@
 use super::Cluster;
 use crate::state::config;
 use crate::state::verify::{ID_WAS_GIVEN, Report, require};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::{CsId, NodeId};
 
 pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
@@ -30,7 +30,7 @@ pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     cluster.drives.after(CsId(0)).for_each(|(cs, _)| is_known("the drives", cs));
     cluster.ring_positions.all().for_each(|(cs, _)| is_known("the seats", cs));
     cluster.maintenance.iter().flat_map(|host| &host.cs).for_each(|cs| is_known("a maintenance", *cs));
-    let mut numbers = SortedSet::new();
+    let mut numbers = BTreeSet::new();
     for (cs, ring_position) in cluster.ring_positions.all() {
         require!(report, numbers.insert(ring_position.number), "a seat has one server", "CS#{cs}");
     }
@@ -42,7 +42,7 @@ pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
             "{key:?} is {value:?}"
         );
     }
-    let nodes: SortedSet<NodeId> = cluster.nodes.iter().map(|(node, _)| node).collect();
+    let nodes: BTreeSet<NodeId> = cluster.nodes.iter().map(|(node, _)| node).collect();
     let admitted = cluster.rights.tokens().flat_map(|token| token.nodes.iter().copied());
     for node in cluster.rights.limited_nodes().map(|(node, _)| node).chain(admitted) {
         require!(report, nodes.contains(&node), "rights are those of a known node", "node {node}");

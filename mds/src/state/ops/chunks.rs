@@ -10,7 +10,7 @@ use crate::state::cluster::Cluster;
 use crate::state::command::Placement;
 use crate::state::namespace::Body;
 use crate::state::queries::{chunk_map, is_written, missing_chunks};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::mds_api::MdsReply;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
 
@@ -29,7 +29,7 @@ pub(in crate::state) fn allocate(
     let stays = |cs: &CsId| tables.cluster.cs(*cs).is_none_or(|record| !record.dropped);
     let there = |p: &Placement| p.replicas.iter().copied().filter(stays).collect::<Vec<CsId>>();
     let is_enough = |p: &&Placement| p.replicas.iter().all(stays) || there(p).len() >= minimum;
-    let placed: SortedMap<u32, Vec<CsId>> =
+    let placed: BTreeMap<u32, Vec<CsId>> =
         placements.iter().filter(is_enough).map(|p| (p.index, there(p))).collect();
     if let Some(index) = missing.iter().find(|index| placed.get(index).is_none_or(|r| r.is_empty())) {
         // Or the file was truncated in between: the client asks again.
@@ -89,7 +89,7 @@ pub(super) fn delete_chunks(
     ids: &[ChunkId],
     effects: &mut Vec<Effect>,
 ) {
-    let mut by_cs: SortedMap<CsId, Vec<ChunkId>> = SortedMap::new();
+    let mut by_cs: BTreeMap<CsId, Vec<ChunkId>> = BTreeMap::new();
     for chunk in ids {
         let Some(RemovedChunk { replicas, unused_bases }) = chunks.remove(*chunk) else { continue };
         for base in unused_bases.into_iter().flatten() {

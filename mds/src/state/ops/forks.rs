@@ -10,7 +10,7 @@ use crate::state::chunks::{Chunks, Fork};
 use crate::state::cluster::Cluster;
 use crate::state::namespace::{Body, Inode};
 use crate::state::queries::{awaits_whole_replica, chunk_to_fork, chunk_view};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::{ChunkId, CsId, Epoch, FileId, Sequence, shard_of};
 
 /// Ids tried to find one that belongs to the right shards.
@@ -33,7 +33,7 @@ pub(super) fn begin_fork(tables: &mut Tables, file: FileId, index: u32) {
 
 /// A new id that belongs to the same shard as `chunk` on each of the servers.
 fn id_beside(chunks: &Chunks, cluster: &Cluster, chunk: ChunkId, servers: &[CsId]) -> Option<ChunkId> {
-    let shards: SortedSet<u16> = match common_shards(cluster, servers) {
+    let shards: BTreeSet<u16> = match common_shards(cluster, servers) {
         Some(common) if cluster.rules().lists_families() => [common].into(),
         _ => servers.iter().filter_map(|cs| cluster.cs(*cs)).map(|cs| cs.shards).collect(),
     };
@@ -88,7 +88,7 @@ fn end_fork(tables: &mut Tables, to: ChunkId) {
         must_delete(tables.chunks, tables.cluster, *cs, vec![to], tables.effects);
     }
     let of = |cs: &CsId| fork.done.iter().find(|(known, _)| known == cs).map(|(_, sequence)| *sequence);
-    let sequences: SortedSet<Option<Sequence>> = servers.iter().map(of).collect();
+    let sequences: BTreeSet<Option<Sequence>> = servers.iter().map(of).collect();
     if servers.is_empty() || sequences.len() > 1 && !sequences.contains(&None) {
         // A late write has reached one of them in between, or no server is left: the fork begins anew.
         return cancel_fork(tables.chunks, tables.cluster, to, tables.effects);

@@ -5,7 +5,7 @@ use crate::state::State;
 use crate::state::answer::{Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::namespace::{Footprint, Namespace};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::attribute::Policy;
 use wire::property::{KNOWN, Property, QUOTA_USED};
 use wire::{ChunkId, ClientId, FileId, Status};
@@ -41,7 +41,7 @@ pub fn differing_indexes(state: &State, one: FileId, other: FileId) -> impl Iter
 
 /// The chunk sizes of all files and directories, the most common first.
 pub fn chunk_sizes(state: &State) -> Vec<u32> {
-    let mut counts: SortedMap<u32, u64> = SortedMap::new();
+    let mut counts: BTreeMap<u32, u64> = BTreeMap::new();
     state
         .namespace()
         .inodes_from(FileId(0))

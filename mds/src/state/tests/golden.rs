@@ -46,8 +46,8 @@ macro_rules! covers {
 
 /// Compares samples of this kind with the golden files. Each has a level, a name and its bytes.
 fn check(kind: &str, samples: Vec<(FeatureLevel, &str, Vec<u8>)>) {
-    let mut seen: SortedMap<(FeatureLevel, &str), u32> = SortedMap::new();
-    let mut lines: SortedMap<FeatureLevel, Vec<String>> = SortedMap::new();
+    let mut seen: BTreeMap<(FeatureLevel, &str), u32> = BTreeMap::new();
+    let mut lines: BTreeMap<FeatureLevel, Vec<String>> = BTreeMap::new();
     for (level, name, bytes) in samples {
         let number = seen.entry((level, name)).and_modify(|n| *n += 1).or_insert(1);
         lines.entry(level).or_default().push(format!("{kind} {name} {number}: {}", hex(&bytes)));

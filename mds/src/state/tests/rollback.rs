@@ -64,7 +64,7 @@ fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
     let all_entries = |state: &State, at| {
         state.namespace().entries(at, "").map(|(name, file)| (name.clone(), file)).collect::<Vec<_>>()
     };
-    let (mut kept, mut restored) = (SortedMap::from([(top, to)]), SortedMap::from([(to, top)]));
+    let (mut kept, mut restored) = (BTreeMap::from([(top, to)]), BTreeMap::from([(to, top)]));
     let (mut pairs, effects) = (vec![(top, to)], &mut Vec::new());
     while let Some((live, frozen)) = pairs.pop() {
         for (name, child) in all_entries(state, live) {

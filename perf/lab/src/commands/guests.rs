@@ -89,7 +89,7 @@ fn block(write: u64) -> Vec<u8> {
 }
 
 fn send<R: Request>(cluster: &Cluster, request: R) -> Result<R::Reply> {
-    Ok(R::reply(cluster.mds(request.into_message())?)?)
+    Ok(R::reply(cluster.mds_message(request.into_message())?)?)
 }
 
 fn set(tool: &Cluster, file: FileId, name: &str, value: &str) -> Result<()> {

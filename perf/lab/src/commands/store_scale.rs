@@ -65,7 +65,6 @@ impl Planter {
         }
         if store.is_ready() && !self.planted {
             self.planted = true;
-            store.set_level(wire::FeatureLevel::NEWEST);
             for chunk in std::mem::take(&mut self.chunks) {
                 store.plant(chunk, self.map_pages, false);
             }

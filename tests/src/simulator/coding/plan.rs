@@ -14,6 +14,16 @@ use std::time::Duration;
 use wire::BLOCK_BYTES;
 use wire::coding::{EXTENT_BLOCKS, Encoding};
 
+/// Those from which seeds draw. The encodings for few hosts have scenarios of their own.
+const ENCODINGS: [Encoding; 6] = [
+    Encoding { data: 2, parity: 1 },
+    Encoding { data: 2, parity: 2 },
+    Encoding { data: 3, parity: 2 },
+    Encoding { data: 4, parity: 2 },
+    Encoding { data: 8, parity: 2 },
+    Encoding { data: 8, parity: 3 },
+];
+
 pub(super) const CHAOS: Duration = Duration::from_millis(3000);
 /// A loss waits this long for its step. No other fault hits a chunk server before then.
 const LOSS_WITHIN: Duration = Duration::from_millis(1200);
@@ -128,9 +138,9 @@ fn disk_fault(rng: &mut Rng, bad: BadDisk) -> What {
 impl Plan {
     pub fn of_coding(seed: u64) -> Plan {
         let rng = &mut Rng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x636f_6465);
-        let encoding = Encoding::SUPPORTED[*rng.pick(&[0, 0, 0, 1, 1, 1, 2, 2, 3])];
+        let encoding = ENCODINGS[*rng.pick(&[0, 0, 0, 1, 1, 1, 2, 2, 3])];
         let fits = |other: &Encoding| other.fragments() <= encoding.fragments();
-        let other = *rng.pick(&Vec::from_iter(Encoding::SUPPORTED.into_iter().filter(fits)));
+        let other = *rng.pick(&Vec::from_iter(ENCODINGS.into_iter().filter(fits)));
         let harm = match rng.below(16) {
             0..=1 => Harm::None,
             2..=6 => Harm::ServersLost,
@@ -255,7 +265,7 @@ impl Plan {
                 && (encoding.parity == 2
                     || encoding.parity == 1 && (removed == 0 || self.shape.bad_disk.is_none()))
         };
-        let fitting = Vec::from_iter(Encoding::SUPPORTED.into_iter().filter(fits));
+        let fitting = Vec::from_iter(ENCODINGS.into_iter().filter(fits));
         // Rot on all servers spares a replica of each block, but not K fragments of each row.
         let rots = matches!(self.shape.bad_disk, Some((_, BadDisk::RotsLikeAll)));
         if (rng.one_in(CODED_PLANS) || is_certain) && !rots && !fitting.is_empty() {

@@ -46,7 +46,7 @@ fn connect(c: &Cluster) -> client::Cluster {
 
 fn ask(client: &client::Cluster, path: &str, request: fn(wire::FileId) -> CodingRequest) -> Progress {
     let request = request(client.stat(path).expect("it exists").file);
-    match client.mds(MdsRequest::Coding(Box::new(request))).expect("answered") {
+    match client.mds_message(MdsRequest::Coding(Box::new(request))).expect("answered") {
         MdsReply::Coding(reply) if matches!(*reply, CodingReply::Progress(_)) => {
             #[allow(irrefutable_let_patterns)]
             let CodingReply::Progress(progress) = *reply else { unreachable!() };
@@ -177,7 +177,7 @@ fn a_template_follows_the_attributes_of_more_clones_than_a_tick_reads() {
     let file = client.stat("/template").expect("it exists").file;
     for name in (0..1100).map(|nth| format!("clone{nth}")) {
         let request = MdsRequest::Clone { client: wire::ClientId(0), file, parent: wire::ROOT, name };
-        wait_until("the writer's lease has ended", LONG, || client.mds(request.clone()).is_ok());
+        wait_until("the writer's lease has ended", LONG, || client.mds_message(request.clone()).is_ok());
     }
     let template = Image { file: client.open("/template", LeaseMode::Read).expect("opened"), model };
     c.admin(&["set-attr", "/", "encoding=2+1"]);

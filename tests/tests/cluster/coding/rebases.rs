@@ -15,7 +15,9 @@ const EXTENTS: usize = 128;
 fn base_of(client: &client::Cluster, path: &str) -> Option<(CodingStage, ChunkId)> {
     let chunk = client.map(path).expect("it exists").chunks[0].chunk;
     let request = MdsRequest::Coding(Box::new(CodingRequest::Chunks(vec![chunk])));
-    let MdsReply::Coding(reply) = client.mds(request).expect("answered") else { panic!("another reply") };
+    let MdsReply::Coding(reply) = client.mds_message(request).expect("answered") else {
+        panic!("another reply")
+    };
     let CodingReply::Chunks(mut coded) = *reply else { panic!("{reply:?}") };
     coded.pop().and_then(|coded| Some((coded.stage, coded.base?.id)))
 }
@@ -28,7 +30,9 @@ pub fn base_at_rest(client: &client::Cluster, path: &str) -> Option<ChunkId> {
 fn counted_extents(client: &client::Cluster, path: &str) -> [usize; 2] {
     let files = vec![client.stat(path).expect("it exists").file];
     let request = MdsRequest::Usage(Box::new(UsageRequest::Spaces { files }));
-    let MdsReply::Usage(reply) = client.mds(request).expect("answered") else { panic!("another reply") };
+    let MdsReply::Usage(reply) = client.mds_message(request).expect("answered") else {
+        panic!("another reply")
+    };
     let UsageReply::Spaces(spaces) = *reply else { panic!("{reply:?}") };
     [spaces[0].used_bytes, spaces[0].snapshots_bytes].map(|bytes| bytes as usize / EXTENT)
 }

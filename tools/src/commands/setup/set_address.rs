@@ -179,6 +179,7 @@ pub(super) fn move_mds(setup: &Setup, LocalMds { dir, control }: &LocalMds, ip: 
         let members = context.link()?.hasty().members().unwrap_or_default();
         context
             .add_to_bs_list(&members.iter().map(|member| member.addr).chain([addr]).collect::<Vec<_>>())?;
+        control.check_level(dir)?;
         system.stop_server("mds", dir)?;
         context.remove_from_bs_list(control.addr, &[addr])?;
         let raft_addr = mds::control::raft_addr_of(addr)?;

@@ -14,20 +14,18 @@ struct Directory {
     path: PathBuf,
     cluster: String,
     recorded: ClusterInfo,
-    migrate: fn(&Path, ClusterId) -> Outcome,
+    is_mds: bool,
 }
 
 impl Directory {
     fn read(path: &Path) -> Outcome<Directory> {
-        let ((cluster, recorded), migrate): (_, fn(&Path, ClusterId) -> Outcome) =
-            match shards::control::peek(path).map(|control| control["service"] == "mds") {
-                Some(true) => (mds::legacy::recorded(path)?, mds::legacy::migrate),
-                None if !path.join(shards::control::FILE).exists() => {
-                    return Err(format!("{} has no control.json: is its disk mounted?", path.display()));
-                }
-                _ => (engine::legacy::recorded(path)?, engine::legacy::migrate),
-            };
-        Ok(Directory { path: path.into(), cluster, recorded, migrate })
+        if !path.join(shards::control::FILE).exists() {
+            return Err(format!("{} has no control.json: is its disk mounted?", path.display()));
+        }
+        let is_mds = shards::control::peek(path).is_some_and(|control| control["service"] == "mds");
+        let (cluster, recorded) =
+            if is_mds { mds::legacy::recorded(path) } else { engine::legacy::recorded(path) }?;
+        Ok(Directory { path: path.into(), cluster, recorded, is_mds })
     }
 
     fn is_old(&self) -> bool {
@@ -47,7 +45,9 @@ pub fn upgrade(context: &Context, named: &[PathBuf]) -> Outcome {
             Ok(_) if named.is_empty() => {}
             Ok(dir) => {
                 let (path, other) = (path.display(), dir.cluster);
-                return Err(format!("{path} belongs to cluster '{other}', not to '{cluster}'. Nothing was changed"));
+                return Err(format!(
+                    "{path} belongs to cluster '{other}', not to '{cluster}'. Nothing was changed"
+                ));
             }
             Err(why) => return Err(why),
         }
@@ -60,7 +60,10 @@ pub fn upgrade(context: &Context, named: &[PathBuf]) -> Outcome {
     }
     migrate(context, &dirs)?;
     if !unreadable.is_empty() {
-        return Err(format!("not migrated: {}. Repeat the command when they can be read", unreadable.join("; ")));
+        return Err(format!(
+            "not migrated: {}. Repeat the command when they can be read",
+            unreadable.join("; ")
+        ));
     }
     if !dirs.is_empty() {
         context.say(&format!(
@@ -79,7 +82,7 @@ pub fn migrate_if_old(context: &Context, paths: impl Iterator<Item = PathBuf>) -
 }
 
 fn migrate(context: &Context, dirs: &[Directory]) -> Outcome {
-    let old: Vec<&Directory> = dirs.iter().filter(|dir| dir.is_old()).collect();
+    let mut old: Vec<&Directory> = dirs.iter().filter(|dir| dir.is_old()).collect();
     if old.is_empty() {
         return Ok(());
     }
@@ -95,10 +98,14 @@ fn migrate(context: &Context, dirs: &[Directory]) -> Outcome {
     }
     let of_quorum = ask_metadata_servers(context).map_err(running)?;
     // A directory without an identity may lag behind the others. A cluster that has never run 0.1 has no such directory.
-    let mut known = dirs.iter().filter_map(|dir| dir.recorded.id).chain(of_quorum);
-    let id = known.find(|id| id.is_upgraded()).unwrap_or_else(|| ClusterId::of_first_release(cluster));
+    let mut known =
+        dirs.iter().filter_map(|dir| dir.recorded.id).chain(of_quorum).find(|id| id.is_upgraded());
+    // Metadata servers come first, because their logs may have an identity that no `control.json` has yet.
+    old.sort_by_key(|dir| !dir.is_mds);
     for dir in old {
-        (dir.migrate)(&dir.path, id)?;
+        let migrate = if dir.is_mds { mds::legacy::migrate } else { engine::legacy::migrate };
+        migrate(&dir.path, known.unwrap_or_else(|| ClusterId::of_first_release(cluster)))?;
+        known = known.or(Directory::read(&dir.path)?.recorded.id.filter(|id| id.is_upgraded()));
         let (from, to) = (dir.recorded.level, FeatureLevel::OLDEST);
         context.say(&format!("{}: migrated from feature level {from} to {to}", dir.path.display()));
     }

@@ -40,10 +40,10 @@ impl Volume {
             opened => opened.map_err(in_cluster(path))?,
         };
         let volume = Volume::new(site, file, path)?;
-        Ok(Volume { generation: volume.generation_now()?, ..volume })
+        Ok(Volume { generation: Some(volume.generation_now()?), ..volume })
     }
 
-    fn generation_now(&self) -> Result<Option<Generation>> {
+    fn generation_now(&self) -> Result<Generation> {
         let reader = client::Volume::standby_by_id(&self.cluster, self.writing.file.handle().file, true);
         reader.generation().map_err(in_cluster(&self.path))
     }
@@ -52,7 +52,7 @@ impl Volume {
     /// the client then gets a new one without an error.
     pub fn check_unchanged(&self) -> Result {
         match self.generation {
-            Some(before) if self.generation_now()? != Some(before) => {
+            Some(before) if self.generation_now()? != before => {
                 Err(DiskError::VolumeChanged { path: self.path.clone() })
             }
             _ => Ok(()),

@@ -17,8 +17,8 @@ use super::{CheckpointId, MapPage, PageKind, mark};
 use crate::store::StoreConfig;
 use format::{Batch, BlockId, Entries, GROUP_BLOCKS, Record, Words};
 use shards::journal::Position;
-use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf};
+use std::collections::BTreeMap;
 use table::Table;
 pub use table::TablePage;
 use wire::ChunkId;
@@ -71,7 +71,7 @@ pub struct DeltaLog {
     blocks: [Vec<CheckpointId>; 2],
     sum: u64,
     /// The chunks whose journal records before a position are void, until the journal is trimmed that far.
-    flushed: SortedMap<ChunkId, Position>,
+    flushed: BTreeMap<ChunkId, Position>,
     /// The records of the checkpoint that is being encoded.
     batch: Batch,
     /// Changes of pages for which no page was compacted yet, and the blocks of the last checkpoint.

@@ -7,7 +7,8 @@ use crate::store::pages::{CheckpointId, MapPage, PageKind, map_number, slot_and_
 use crate::store::{bits, has_bit};
 use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sorted::{Entry, SortedMap, SortedSet};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Memory of a map page's entry, and of each of its words.
 const PAGE_MEMORY: u64 = 96;
@@ -51,11 +52,11 @@ pub struct Table {
     /// By the slots of their pairs. None is empty.
     maps: ByNumber<u32, OfChunk>,
     /// The keys of `maps` in order, for compaction.
-    slots: SortedSet<u32>,
+    slots: BTreeSet<u32>,
     /// The number of pages in `maps`.
     map_pages: usize,
     /// Pages of the other files that have deltas, and the half of the log that has the oldest of these.
-    tables: SortedMap<TablePage, u8>,
+    tables: BTreeMap<TablePage, u8>,
     /// The half of the current generation.
     half: u8,
     old: usize,

@@ -23,7 +23,7 @@ use links::Links;
 use pairs::{Entry, Pairs};
 use places::Places;
 use shards::Buf;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The number of a pair of blocks in `maps`.
@@ -71,7 +71,7 @@ pub struct Pool {
     pub pairs: Pairs,
     places: Places,
     /// By their offsets: the pages that the running checkpoint writes. A sharer may need one before the disk has it.
-    being_written: SortedMap<u64, Buf>,
+    being_written: BTreeMap<u64, Buf>,
     shared_extents: u64,
     moved_links: usize,
 }

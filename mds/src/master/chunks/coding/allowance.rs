@@ -4,7 +4,7 @@
 //! more of the allowance it must leave. So the best jobs go first when writes are scarce, without a queue of all chunks.
 
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 
@@ -20,7 +20,7 @@ struct Debt {
 }
 
 #[derive(Default)]
-pub(super) struct Allowances(SortedMap<CsId, Debt>);
+pub(super) struct Allowances(BTreeMap<CsId, Debt>);
 
 fn earned(daily_bytes: u64, time: Duration) -> u64 {
     (u128::from(daily_bytes) * time.as_millis() / DAY.as_millis()) as u64

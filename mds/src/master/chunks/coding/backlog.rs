@@ -3,7 +3,7 @@
 
 use shards::ConnId;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::ChunkId;
 
 /// From twice the least gain on, a rebase is overdue. With 4+2 a sixth of the chunk is then in its overlay.
@@ -14,9 +14,9 @@ const TRICKLE_PERCENT: u64 = 4;
 #[derive(Default)]
 pub(super) struct Backlog {
     /// For each shard, the rebase with the greatest gain that has found no free slot.
-    greatest: SortedMap<ConnId, (ChunkId, u64)>,
+    greatest: BTreeMap<ConnId, (ChunkId, u64)>,
     /// By the new base: the rebases that do not trickle, and the percent of time that they ask for.
-    shares: SortedMap<ChunkId, u64>,
+    shares: BTreeMap<ChunkId, u64>,
 }
 
 impl Backlog {

@@ -13,7 +13,7 @@ use crate::master::chunks::placement::{BasePolicy, Claim, CsView, Deviation, UND
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::state::config;
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::CsId;
 
@@ -44,13 +44,13 @@ struct Move {
 pub(super) struct Balance {
     /// 0 while nothing may move.
     margin: f64,
-    means: SortedMap<u8, f64>,
+    means: BTreeMap<u8, f64>,
     /// The means as they will be when the vacant ring positions are taken.
-    fair_shares: SortedMap<u8, f64>,
+    fair_shares: BTreeMap<u8, f64>,
     /// Until then only full servers give fragments away for space.
     converges_until: Timestamp,
     /// Of each tier, the emptiest first.
-    emptiest: SortedMap<u8, Vec<CsId>>,
+    emptiest: BTreeMap<u8, Vec<CsId>>,
     measure_at: Timestamp,
     /// The servers that are fuller than another by more than the margin.
     too_full: Vec<CsId>,
@@ -86,7 +86,7 @@ impl Balance {
         if !self.is_on() {
             return;
         }
-        let mut tiers = SortedMap::<u8, Vec<(f64, &CsView)>>::new();
+        let mut tiers = BTreeMap::<u8, Vec<(f64, &CsView)>>::new();
         for view in views.values().filter(|view| world.fitness(view.cs).serves()) {
             tiers.entry(view.tier).or_default().push((self.level(view), view));
         }
@@ -147,7 +147,7 @@ impl Balance {
         let (views, copysets) = (pool.views(set), pool.copysets(policy, base.copyset_width()));
         let mut moves = Vec::new();
         let is_underfull = |view: &CsView| self.excess(view) < -UNDERFULL;
-        let receivers = SortedSet::from_iter(self.moves.iter().map(|m| m.to));
+        let receivers = BTreeSet::from_iter(self.moves.iter().map(|m| m.to));
         let feeds = || receivers.iter().filter_map(|cs| world.view(*cs)).any(is_underfull);
         for from in views.iter().filter(|view| self.is_too_full(view.cs)) {
             let has_time = from.room_for(Claim::Rebalance) > 0;

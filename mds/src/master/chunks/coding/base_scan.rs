@@ -99,7 +99,7 @@ mod tests {
     use super::*;
     use crate::server::Pace;
     use crate::state::tests::state_with_bases;
-    use shards::sorted::SortedSet;
+    use std::collections::BTreeSet;
 
     #[test]
     fn the_bases_of_a_lost_server_are_read_long_before_the_round_of_all_comes_to_them() {
@@ -109,7 +109,7 @@ mod tests {
         let state = state_with_bases((0..BASES).map(holders));
         let mut scan = BaseScan::default();
         let mut budget = ScanBudget::default();
-        let mut read = SortedSet::new();
+        let mut read = BTreeSet::new();
         let mut read_after = |ticks, down: &[CsId]| {
             scan.end_pause();
             for _ in 0..ticks {

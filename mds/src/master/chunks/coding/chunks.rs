@@ -24,8 +24,8 @@ use crate::state::{
     Usage, Wish, config, queries,
 };
 use shards::numbers::ByNumber;
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{BLOCK_BYTES, ConnId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::coding::{
     Base, BaseChange, BlockSet, CodingCommand, Conversion, JobEnd, MAX_CODED_CHUNK_BYTES, Measurement,
@@ -115,7 +115,7 @@ impl ConvertTask {
 /// Chunks that are looked at in turn.
 #[derive(Default)]
 struct ChunkQueue {
-    chunks: SortedSet<ChunkId>,
+    chunks: BTreeSet<ChunkId>,
     last: ChunkId,
 }
 
@@ -156,18 +156,18 @@ pub(super) struct Converter {
     /// comparisons wait for them.
     begun: ChunkQueue,
     /// For the new base of each rebase: the blocks that a job has found equal in the old one.
-    equal: SortedMap<ChunkId, BlockSet>,
+    equal: BTreeMap<ChunkId, BlockSet>,
     allowances: Allowances,
     backlog: Backlog,
     thaws: Thaws,
     /// The bytes of jobs that have ended, which the next tick charges to the allowances.
     written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
-    hurried: SortedSet<ChunkId>,
+    hurried: BTreeSet<ChunkId>,
     /// Chunks of templates that have waited for the index of base policies, each with the log entry that it has to have read.
-    awaits_index: SortedMap<ChunkId, u64>,
+    awaits_index: BTreeMap<ChunkId, u64>,
     /// Chunks whose base this master has proposed and not yet ordered, with the shard that is to write it.
-    proposed: SortedMap<ChunkId, ConnId>,
+    proposed: BTreeMap<ChunkId, ConnId>,
     /// The last chunk that the scan has read.
     scanned: ChunkId,
     scan_at: Timestamp,
@@ -252,7 +252,7 @@ impl Converter {
         };
         let next = state.chunks().ids_after(self.scanned).take(most);
         let chunks = budget.spend(|budget| take_with_bases(next, budget, state));
-        let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
+        let mut surveys: BTreeMap<ConnId, Vec<ChunkId>> = BTreeMap::new();
         let mut base_policies = queries::BasePolicies::new(state);
         for &chunk in &chunks {
             let link = state.chunks().coded().base_link(chunk);
@@ -737,7 +737,7 @@ impl Converter {
         task: ConvertTask,
         end: JobEnd,
         jobs: &mut Jobs,
-        found: &SortedMap<ChunkId, CsId>,
+        found: &BTreeMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) {
         let outcome = match (task.order, end) {
@@ -789,7 +789,7 @@ impl Converter {
         &ConvertTask { order, link, epoch }: &ConvertTask,
         Measurement { base, usage, data_extents, equal }: Measurement,
         is_counted: bool,
-        found: &SortedMap<ChunkId, CsId>,
+        found: &BTreeMap<ChunkId, CsId>,
         state: &State,
     ) -> Result<Option<CodingOp>, String> {
         if base.as_ref().is_some_and(|base| !base.is_valid()) || !equal.is_valid() {

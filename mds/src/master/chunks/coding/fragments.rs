@@ -20,8 +20,8 @@ use crate::server::Context;
 use crate::state::{
     BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SERVER, State, config, queries,
 };
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{Timestamp, plural};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::coding::{CodingCommand, JobEnd};
 use wire::mds_api::Severity;
@@ -116,14 +116,14 @@ impl<'a> Subject<'a> {
 #[derive(Default)]
 pub(super) struct Rebuilder {
     /// Bases to look at, by their priorities and by how many fragments they can spare.
-    todo: SortedMap<(Priority, i32), SortedSet<ChunkId>>,
-    changed: SortedSet<ChunkId>,
+    todo: BTreeMap<(Priority, i32), BTreeSet<ChunkId>>,
+    changed: BTreeSet<ChunkId>,
     /// Fragments to verify, and whether their data is to be read.
-    unconfirmed: SortedMap<ChunkId, bool>,
+    unconfirmed: BTreeMap<ChunkId, bool>,
     /// So many of each server's newest fragments are to be verified once all its shards are up.
-    unconfirmed_servers: SortedMap<CsId, usize>,
+    unconfirmed_servers: BTreeMap<CsId, usize>,
     /// Bases that a recovery has found, and whose fragments were verified since.
-    recovered: SortedSet<ChunkId>,
+    recovered: BTreeSet<ChunkId>,
     balance: Balance,
     scan: BaseScan,
     /// The last base that was verified for the scrub.
@@ -200,7 +200,7 @@ impl Rebuilder {
             return;
         }
         self.balance.measure(world, is_calm);
-        let mut hosts_of_tiers = SortedMap::new();
+        let mut hosts_of_tiers = BTreeMap::new();
         for subject in bases.into_iter().filter_map(|id| Subject::of(id, world)) {
             let policy = &subject.policy;
             let holders = subject.record.holders();
@@ -249,7 +249,7 @@ impl Rebuilder {
         world: &World<'_>,
         jobs: &mut Jobs,
         scheduler: &mut Scheduler,
-        found: &SortedMap<ChunkId, CsId>,
+        found: &BTreeMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) {
         let all = self.todo.iter().flat_map(|(key, bases)| bases.iter().map(|base| (*key, *base)));
@@ -289,7 +289,7 @@ impl Rebuilder {
         world: &World<'_>,
         jobs: &mut Jobs,
         scheduler: &mut Scheduler,
-        found: &SortedMap<ChunkId, CsId>,
+        found: &BTreeMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) -> Outlook {
         let (mut waits, is_readable) =

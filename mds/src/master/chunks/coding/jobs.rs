@@ -8,8 +8,8 @@ use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::master::servers::registry::CsRegistry;
 use crate::server::{Context, Waiter};
 use crate::state::{CodingOp, Command, Internal};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::coding::CodingCommand;
 use wire::cs_api::CsCommand;
@@ -35,11 +35,11 @@ struct Job {
 
 #[derive(Default)]
 pub(super) struct Jobs {
-    running: SortedMap<ChunkId, Job>,
+    running: BTreeMap<ChunkId, Job>,
     /// With the index of the entry.
-    proposed: SortedMap<ChunkId, u64>,
+    proposed: BTreeMap<ChunkId, u64>,
     /// Failures in a row, and the end of the pause.
-    failed: SortedMap<ChunkId, (u32, Timestamp)>,
+    failed: BTreeMap<ChunkId, (u32, Timestamp)>,
 }
 
 impl Jobs {

@@ -42,8 +42,8 @@ use chunks::Converter;
 use fragments::Rebuilder;
 use jobs::{Jobs, Task};
 use shards::plural;
-use shards::sorted::SortedMap;
 use spread::{lack_of_domains, lack_of_places};
+use std::collections::BTreeMap;
 use wire::coding::{CodingReport, Place, PlacedBase};
 use wire::cs_api::{ChunkReport, CsReply};
 use wire::{ChunkId, CsId, Epoch, Status};
@@ -128,7 +128,7 @@ pub struct Coding {
     converter: Converter,
     rebuilder: Rebuilder,
     /// While a recovery is open: where fragments were reported.
-    found: SortedMap<ChunkId, CsId>,
+    found: BTreeMap<ChunkId, CsId>,
 }
 
 impl Coding {

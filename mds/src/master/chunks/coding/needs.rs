@@ -3,7 +3,7 @@
 use crate::master::chunks::placement::{CsView, is_forbidden};
 use crate::master::servers::Servers;
 use crate::state::{Fragment, NO_SERVER, State};
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::{ChunkId, CsId};
 
 /// The fragments of a server from which the number of those without a place is estimated.
@@ -12,7 +12,7 @@ const SAMPLE: usize = 16_384;
 /// Judges many fragments at one moment.
 pub struct Needs<'a> {
     state: &'a State,
-    down: SortedSet<CsId>,
+    down: BTreeSet<CsId>,
 }
 
 impl<'a> Needs<'a> {

@@ -3,8 +3,8 @@
 
 use crate::master::chunks::placement::{Claim, CsView};
 use crate::state::{ChunkView, Link};
-use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 use wire::coding::EXTENT_BLOCKS;
@@ -14,7 +14,7 @@ const REPORTED_AFTER: Duration = Duration::from_secs(5);
 
 /// For each server: the bytes that its reports may lack, and until when.
 #[derive(Default)]
-pub(super) struct Thaws(SortedMap<CsId, (u64, Timestamp)>);
+pub(super) struct Thaws(BTreeMap<CsId, (u64, Timestamp)>);
 
 fn bytes_of(link: Link) -> u64 {
     u64::from(link.usage.base_blocks.next_multiple_of(EXTENT_BLOCKS)) * BLOCK_BYTES as u64

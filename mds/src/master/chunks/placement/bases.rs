@@ -9,7 +9,7 @@
 use super::pool::Filter;
 use super::{Claim, CsView, Deviation, Pool, Random, is_forbidden};
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::CsId;
 use wire::attribute::Policy;
 use wire::coding::Encoding;
@@ -31,7 +31,7 @@ impl BasePolicy {
         policy: &Policy,
         encoding: Encoding,
         parity_tier: Option<u8>,
-        tiers: &SortedSet<u8>,
+        tiers: &BTreeSet<u8>,
     ) -> BasePolicy {
         // No write waits for a fragment.
         let policy = &Policy { minimum: 0, ..*policy };
@@ -69,7 +69,7 @@ impl BasePolicy {
     }
 
     /// What is wrong for certain with these servers, one for each fragment.
-    pub fn deviation(&self, holders: &[CsId], servers: &SortedMap<CsId, CsView>) -> Deviation {
+    pub fn deviation(&self, holders: &[CsId], servers: &BTreeMap<CsId, CsView>) -> Deviation {
         let set: Vec<&CsView> = holders.iter().filter_map(|cs| servers.get(cs)).collect();
         let is_on_other_tier = |(nth, cs): &(usize, &CsId)| {
             let wanted = self.own_tier(*nth).or(self.has_data_tier.then_some(self.data.tier));

@@ -13,7 +13,7 @@
 //! - a ring position that becomes vacant ends only copysets of its own server and of stand-ins.
 
 use super::{CsView, domain_of};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::CsId;
 use wire::attribute::Policy;
 
@@ -70,13 +70,13 @@ struct Separation<'a> {
 
 impl<'a> Separation<'a> {
     fn new(places: &'a [Place<'a>], width: usize, policy: &Policy) -> Separation<'a> {
-        let mut numbers = SortedMap::new();
+        let mut numbers = BTreeMap::new();
         let number = |place: &Place<'_>| {
             let next = numbers.len();
             let (cs, name) = domain_of(place.view, policy.domain);
             *numbers.entry((cs, name.to_vec())).or_insert(next)
         };
-        let hosts = || places.iter().map(|place| place.view.host_id).collect::<SortedSet<_>>().len();
+        let hosts = || places.iter().map(|place| place.view.host_id).collect::<BTreeSet<_>>().len();
         let per_host = if policy.is_capped() { width.div_ceil(hosts()) } else { usize::MAX };
         let domains = places.iter().map(number).collect();
         let per_domain = policy.most_per_domain().min(width.div_ceil(numbers.len()));
@@ -95,7 +95,7 @@ impl<'a> Separation<'a> {
 struct Index {
     /// Each in the order of the servers' ids.
     sets: Vec<Vec<CsId>>,
-    by_server: SortedMap<CsId, Vec<usize>>,
+    by_server: BTreeMap<CsId, Vec<usize>>,
 }
 
 impl Index {
@@ -104,8 +104,8 @@ impl Index {
             set.sort_unstable();
             set
         };
-        let sets: Vec<Vec<CsId>> = sets.map(sorted).collect::<SortedSet<_>>().into_iter().collect();
-        let mut by_server = SortedMap::<CsId, Vec<usize>>::new();
+        let sets: Vec<Vec<CsId>> = sets.map(sorted).collect::<BTreeSet<_>>().into_iter().collect();
+        let mut by_server = BTreeMap::<CsId, Vec<usize>>::new();
         for (at, set) in sets.iter().enumerate() {
             set.iter().for_each(|cs| by_server.entry(*cs).or_default().push(at));
         }
@@ -228,7 +228,7 @@ fn on_rings(
     max_partners: usize,
 ) -> Vec<Vec<usize>> {
     let mut partners = vec![Vec::new(); places.len()];
-    let mut sets = SortedSet::new();
+    let mut sets = BTreeSet::new();
     let rings = (max_partners / (2 * (width - 1))).clamp(1, places.len()) + SPARE_RINGS;
     for ring in 0..rings {
         let limit = if ring == 0 { partner_limit(max_partners, width) } else { max_partners };
@@ -265,7 +265,7 @@ fn add_stand_ins(
         let strangers =
             |other: usize| orphan.iter().filter(|member| !partners[other].contains(member)).count();
         let known = orphan.iter().flat_map(|&member| partners[member].iter().copied());
-        let candidates: SortedSet<(usize, u64, usize)> = known
+        let candidates: BTreeSet<(usize, u64, usize)> = known
             .filter(|other| is_apart(other) && !chosen[nth].contains(other))
             .map(|other| (strangers(other), position(&places[other], orphan.len()), other))
             .collect();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     fn partners(copysets: &Copysets, cs: CsId) -> usize {
-        copysets.of(cs).flatten().filter(|other| **other != cs).collect::<SortedSet<_>>().len()
+        copysets.of(cs).flatten().filter(|other| **other != cs).collect::<BTreeSet<_>>().len()
     }
 
     #[test]
@@ -357,7 +357,7 @@ mod tests {
     fn few_triples_destroy_a_stripe_of_four_and_two() {
         for (hosts, disks) in [(40, 1), (10, 4)] {
             let copysets = of(&cluster(hosts, disks), 6, FailureDomain::Host, 12).unwrap();
-            let mut fatal = SortedSet::new();
+            let mut fatal = BTreeSet::new();
             for set in &copysets.sets.sets {
                 for picked in (0u32..64).filter(|bits| bits.count_ones() == 3) {
                     fatal.insert(

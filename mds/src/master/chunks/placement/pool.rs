@@ -10,8 +10,8 @@ use super::{
     Claim, CsView, Deviation, UNDERFULL, are_together, choose, is_crowded, is_domain_full, pick, weight,
     without,
 };
-use shards::sorted::{SortedMap, SortedSet};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::CsId;
 use wire::attribute::Policy;
@@ -66,16 +66,16 @@ type Class = (Option<u8>, FailureDomain, u8, usize);
 
 #[derive(Default)]
 pub struct Pool {
-    servers: SortedMap<CsId, CsView>,
+    servers: BTreeMap<CsId, CsView>,
     /// Those that are not `Open`.
-    restricted: SortedMap<CsId, Availability>,
-    tiers: SortedMap<u8, Tier>,
+    restricted: BTreeMap<CsId, Availability>,
+    tiers: BTreeMap<u8, Tier>,
     max_partners: usize,
     /// While there are none, each server stands at its own id and leaves no vacancy. Otherwise one without a ring position
     /// is in no copyset.
-    ring_positions: SortedMap<CsId, RingPosition>,
+    ring_positions: BTreeMap<CsId, RingPosition>,
     /// Computed when they are first needed.
-    copysets: RefCell<SortedMap<Class, Option<Arc<Copysets>>>>,
+    copysets: RefCell<BTreeMap<Class, Option<Arc<Copysets>>>>,
 }
 
 impl Pool {
@@ -100,7 +100,7 @@ impl Pool {
             && Pool::new(self.entries(), 0).tiers.iter().all(is_indexed)
     }
 
-    pub fn servers(&self) -> &SortedMap<CsId, CsView> {
+    pub fn servers(&self) -> &BTreeMap<CsId, CsView> {
         &self.servers
     }
 
@@ -114,7 +114,7 @@ impl Pool {
         }
     }
 
-    pub fn set_ring_positions(&mut self, ring_positions: SortedMap<CsId, RingPosition>) {
+    pub fn set_ring_positions(&mut self, ring_positions: BTreeMap<CsId, RingPosition>) {
         if self.ring_positions != ring_positions {
             self.ring_positions = ring_positions;
             self.copysets.get_mut().clear();
@@ -191,7 +191,7 @@ impl Pool {
     }
 
     /// The tiers of all servers that stay.
-    pub fn tiers(&self) -> SortedSet<u8> {
+    pub fn tiers(&self) -> BTreeSet<u8> {
         self.tiers.iter().filter(|(_, tier)| tier.staying > 0).map(|(number, _)| *number).collect()
     }
 
@@ -222,7 +222,7 @@ impl Pool {
     /// The hosts of a tier's candidates, or of all if it has none. It reads them all.
     pub fn hosts_with_room(&self, policy: &Policy) -> usize {
         let candidates = self.preferred(policy).flat_map(|tier| &tier.candidates);
-        candidates.map(|cs| self.servers[cs].host_id).collect::<SortedSet<_>>().len()
+        candidates.map(|cs| self.servers[cs].host_id).collect::<BTreeSet<_>>().len()
     }
 
     pub fn candidate_count(&self) -> usize {
@@ -464,7 +464,7 @@ impl Pool {
     ) -> Option<CsId> {
         let ids: Vec<CsId> = beside.iter().map(|view| view.cs).collect();
         let usable = |view: &CsView| self.is_open(view) && !ids.contains(&view.cs) && accepts(view);
-        let mut partners = SortedMap::<usize, SortedSet<CsId>>::new();
+        let mut partners = BTreeMap::<usize, BTreeSet<CsId>>::new();
         if let Some(copysets) = self.copysets(policy, width) {
             let is_apart = |view: &CsView| {
                 beside.iter().filter(|other| are_together(other, view, policy.domain)).count()

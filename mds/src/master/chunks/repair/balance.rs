@@ -26,7 +26,7 @@ use crate::master::chunks::placement::has_copysets;
 use crate::master::chunks::scheduler::Priority;
 use crate::state::{ChunkView, queries};
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::{ChunkId, CsId};
 
@@ -52,11 +52,11 @@ const OVERFULL: f64 = 0.4;
 #[derive(Default)]
 pub struct Balance {
     /// Tiers that are being balanced.
-    active: SortedSet<u8>,
+    active: BTreeSet<u8>,
     /// Servers without a chunk that could move: failed tries, and until when they are left alone.
-    vain: SortedMap<(CsId, Purpose), (usize, Timestamp)>,
+    vain: BTreeMap<(CsId, Purpose), (usize, Timestamp)>,
     /// Servers far above the mean that no neighbouring copyset relieves.
-    stuck: SortedSet<CsId>,
+    stuck: BTreeSet<CsId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,7 +15,7 @@ use super::queue::{Queue, Urgency};
 use crate::master::chunks::placement::{self, CsView};
 use crate::master::chunks::scheduler::{Priority, Source};
 use crate::state::{ChunkView, Liveness, State, queries};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
@@ -170,7 +170,7 @@ pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
 
 /// The chunks of each family that are being copied.
 #[derive(Default)]
-pub struct Busy(SortedMap<ChunkId, Vec<(ChunkId, Rank)>>);
+pub struct Busy(BTreeMap<ChunkId, Vec<(ChunkId, Rank)>>);
 
 /// The priority of a copy, and whether it is paced: it is not if writes wait for it.
 type Rank = (Priority, bool);
@@ -201,7 +201,7 @@ impl Busy {
 
 /// How often each waiting chunk has left its turn to an older related clone.
 #[derive(Default)]
-pub struct QueuePositions(SortedMap<ChunkId, u8>);
+pub struct QueuePositions(BTreeMap<ChunkId, u8>);
 
 impl QueuePositions {
     /// The chunk to copy when it is the turn of this one: its oldest related clone that waits likewise. `None`: an older one is

@@ -3,8 +3,7 @@
 use super::round::Round;
 use crate::state::{State, chunks_behind};
 use roaring::RoaringTreemap;
-use shards::sorted::SortedSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use wire::ChunkId;
 
 /// More requests wait for the scan.
@@ -22,7 +21,7 @@ pub struct Family {
 pub struct FamilyScan {
     /// Members of the families that go first.
     requested: VecDeque<ChunkId>,
-    is_requested: SortedSet<ChunkId>,
+    is_requested: BTreeSet<ChunkId>,
     /// The first members of the families that the scan has found.
     found: RoaringTreemap,
     round: Round,

@@ -2,7 +2,7 @@
 
 use super::World;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 
@@ -15,8 +15,8 @@ const MIN_HOT_LOAD: f64 = 100.0;
 
 #[derive(Default)]
 pub struct Heat {
-    loads: SortedMap<CsId, (u8, f64)>,
-    means: SortedMap<u8, f64>,
+    loads: BTreeMap<CsId, (u8, f64)>,
+    means: BTreeMap<u8, f64>,
     measured_at: Option<Timestamp>,
 }
 
@@ -24,7 +24,7 @@ impl Heat {
     pub fn measure(&mut self, world: &World<'_>) {
         let passed = self.measured_at.replace(world.now).map_or(Duration::ZERO, |at| world.now.since(at));
         let share = passed.div_duration_f64(SMOOTHING).min(1.0);
-        let mut sums = SortedMap::<u8, (f64, f64)>::new();
+        let mut sums = BTreeMap::<u8, (f64, f64)>::new();
         let loads = world.servers.values().map(|view| {
             let old = self.load(view.cs);
             let load = old + (world.registry.write_load(view.cs) as f64 - old) * share;

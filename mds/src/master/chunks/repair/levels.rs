@@ -7,7 +7,7 @@
 use super::World;
 use super::moves::{Hop, Moves};
 use crate::master::chunks::placement::{Claim, UNDERFULL};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::CsId;
 
 /// In bytes.
@@ -63,16 +63,16 @@ struct Sums {
 
 /// Of the servers that are up.
 pub struct Levels {
-    servers: SortedMap<CsId, Level>,
-    tiers: SortedMap<u8, Sums>,
+    servers: BTreeMap<CsId, Level>,
+    tiers: BTreeMap<u8, Sums>,
     /// Of each tier.
-    occupancies: SortedMap<u8, f64>,
+    occupancies: BTreeMap<u8, f64>,
 }
 
 impl Levels {
     pub fn new(world: &World<'_>, moves: &Moves) -> Levels {
         let flows = moves.flows();
-        let mut tiers = SortedMap::<u8, Sums>::new();
+        let mut tiers = BTreeMap::<u8, Sums>::new();
         let there =
             world.servers.values().filter(|view| !view.leaving && world.fitness(view.cs).serves_repair());
         let servers = there.map(|view| {
@@ -87,7 +87,7 @@ impl Levels {
             let floor = view.floor_bytes(Claim::Rebalance) as f64;
             (view.cs, Level { floor, tier: view.tier, least, most, total, margin: view.margin_bytes as f64 })
         });
-        let servers: SortedMap<CsId, Level> = servers.collect();
+        let servers: BTreeMap<CsId, Level> = servers.collect();
         for hop in moves.begun() {
             if let Some(from) = servers.get(&hop.from) {
                 tiers.entry(from.tier).or_default().freed += hop.freed_bytes as f64;

@@ -14,8 +14,7 @@ use crate::master::chunks::placement::{CsView, Deviation};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::state::ChunkView;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId, Role};
@@ -83,11 +82,11 @@ impl Launcher<'_> {
 
 #[derive(Default)]
 pub struct Moves {
-    batches: SortedMap<u64, Batch>,
+    batches: BTreeMap<u64, Batch>,
     next_batch: u64,
     /// The batch of each chunk, and its position there.
-    planned: SortedMap<ChunkId, (u64, usize)>,
-    running: SortedMap<ChunkId, (Hop, Priority)>,
+    planned: BTreeMap<ChunkId, (u64, usize)>,
+    running: BTreeMap<ChunkId, (Hop, Priority)>,
     /// With the time of their end, oldest first.
     settling: VecDeque<(Timestamp, Hop)>,
 }
@@ -148,8 +147,8 @@ impl Moves {
         self.running.values().map(|(hop, _)| hop).chain(self.settling.iter().map(|(_, hop)| hop))
     }
 
-    pub fn flows(&self) -> SortedMap<CsId, Flow> {
-        let mut flows = SortedMap::<CsId, Flow>::new();
+    pub fn flows(&self) -> BTreeMap<CsId, Flow> {
+        let mut flows = BTreeMap::<CsId, Flow>::new();
         for (hop, chunks) in self.hops() {
             flows.entry(hop.from).or_default().freed_bytes += hop.freed_bytes * chunks;
             flows.entry(hop.to).or_default().taken_bytes += hop.taken_bytes * chunks;

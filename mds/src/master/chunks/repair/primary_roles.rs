@@ -15,7 +15,7 @@ use super::World;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::LeaseMode;
 use wire::{ChunkId, ClientId, CsId, FileId, Role};
@@ -37,10 +37,10 @@ pub type Consent<'a> = &'a dyn Fn(&ChunkView, CsId) -> bool;
 
 #[derive(Default)]
 pub struct PrimaryRoles {
-    files: SortedMap<FileId, WrittenFile>,
+    files: BTreeMap<FileId, WrittenFile>,
     troubles: RecentTroubles,
     /// The changes of the last step, until they are applied, and the writers that they were made for.
-    proposed: SortedMap<ChunkId, (ClientId, FileId)>,
+    proposed: BTreeMap<ChunkId, (ClientId, FileId)>,
     next_step: Timestamp,
     moved: u64,
 }
@@ -65,8 +65,8 @@ struct Sweep {
 /// When servers were last seen unwell, if that still matters.
 #[derive(Default)]
 struct RecentTroubles {
-    troubled: SortedMap<CsId, Timestamp>,
-    slow: SortedMap<CsId, Timestamp>,
+    troubled: BTreeMap<CsId, Timestamp>,
+    slow: BTreeMap<CsId, Timestamp>,
 }
 
 impl PrimaryRoles {
@@ -107,7 +107,7 @@ impl PrimaryRoles {
         self.troubles.update(world);
         self.forget_past_writers(world);
         let per_host = max_rate(world.state).div_ceil(STEPS_PER_S) as usize;
-        let mut moves_to = SortedMap::<&str, usize>::new();
+        let mut moves_to = BTreeMap::<&str, usize>::new();
         let mut checks = CHECKS_PER_STEP;
         let mut changes = Vec::new();
         let mut due: Vec<_> = self.files.iter_mut().filter(|(_, written)| written.sweep.is_some()).collect();

@@ -7,7 +7,7 @@ use super::lacks_minimum;
 use crate::state::ChunkView;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ChunkId;
 
@@ -15,7 +15,7 @@ const LASTS: Duration = Duration::from_secs(30);
 
 /// When a request was last known to wait for each chunk.
 #[derive(Default)]
-pub struct PriorityChunks(SortedMap<ChunkId, Timestamp>);
+pub struct PriorityChunks(BTreeMap<ChunkId, Timestamp>);
 
 impl PriorityChunks {
     /// Returns whether the chunk has become more urgent.

@@ -3,8 +3,7 @@
 use super::Repair;
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use shards::Timestamp;
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use wire::CsId;
 use wire::mds_api::RepairStat;
@@ -27,7 +26,7 @@ pub struct Progress {
     rebuilding_fragments: u64,
     /// When copies have ended, with their senders. A fragment has no single one.
     recent: VecDeque<(Timestamp, Option<CsId>)>,
-    recent_by_sender: SortedMap<CsId, u64>,
+    recent_by_sender: BTreeMap<CsId, u64>,
     /// Those that the disks' rates do not include yet.
     unmeasured: Vec<Copied>,
 }
@@ -95,7 +94,7 @@ impl Progress {
 
     /// `senders`: the work that nobody takes off each, which may go on when all other work has ended. A slow receiver shows
     /// in the rates of the senders that wait for it.
-    fn seconds_left(&self, all: Work, senders: &SortedMap<CsId, Work>, now: Timestamp) -> Option<u64> {
+    fn seconds_left(&self, all: Work, senders: &BTreeMap<CsId, Work>, now: Timestamp) -> Option<u64> {
         if !self.is_busy || self.recent.is_empty() || all.waiting + all.running == 0 {
             return None;
         }
@@ -145,7 +144,7 @@ impl Repair {
         // While nothing is copied, what is due may have no place, or the rebuild may be paused.
         let due = if progress.per_s(now) > 0.0 { due } else { 0 };
         let all = Work { waiting: due.saturating_sub(running).max(self.queue.waiting() as u64), running };
-        let mut senders = SortedMap::<CsId, Work>::new();
+        let mut senders = BTreeMap::<CsId, Work>::new();
         for ((cs, _), count) in self.queue.own_backlogs() {
             senders.entry(cs).or_default().waiting += count as u64;
         }
@@ -195,7 +194,7 @@ mod tests {
     #[test]
     fn the_rate_is_that_of_the_present_repair() {
         let mut progress = after(&[1], 120);
-        let left = |progress: &Progress, now| progress.seconds_left(waiting(30), &SortedMap::new(), at(now));
+        let left = |progress: &Progress, now| progress.seconds_left(waiting(30), &BTreeMap::new(), at(now));
         assert_eq!((progress.done, progress.per_s(at(120)), left(&progress, 120)), (20, 1.0, Some(30)));
         assert!(left(&progress, 1000) > Some(1000), "nothing goes on");
         progress.set_busy(false, at(1000));
@@ -206,14 +205,14 @@ mod tests {
 
     #[test]
     fn the_slowest_sender_decides() {
-        let senders = SortedMap::from([1, 2, 3].map(|cs| (CsId(cs), waiting(100))));
+        let senders = BTreeMap::from([1, 2, 3].map(|cs| (CsId(cs), waiting(100))));
         let left = after(&[1, 1, 5], 302).seconds_left(waiting(300), &senders, at(302));
         assert_eq!(left, Some(500));
     }
 
     #[test]
     fn copies_that_take_longer_than_the_window_have_a_rate_too() {
-        let left = after(&[60], 6159).seconds_left(waiting(100), &SortedMap::new(), at(6159));
+        let left = after(&[60], 6159).seconds_left(waiting(100), &BTreeMap::new(), at(6159));
         assert!(left.is_some_and(|seconds| seconds.abs_diff(6000) < 100), "{left:?}");
     }
 }

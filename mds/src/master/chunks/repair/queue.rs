@@ -5,7 +5,7 @@
 //! whenever it was queued.
 
 use crate::master::chunks::scheduler::{Priority, Source};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ChunkId;
 
 /// How urgent a repair is; smaller is more urgent.
@@ -35,7 +35,7 @@ impl Urgency {
     }
 }
 
-type Ordered = SortedSet<(Urgency, ChunkId)>;
+type Ordered = BTreeSet<(Urgency, ChunkId)>;
 
 /// Chunks that wait for a slot of one shard.
 #[derive(Default)]
@@ -61,10 +61,10 @@ impl Waiting {
 #[derive(Default)]
 pub struct Queue {
     checks: Ordered,
-    waiting: SortedMap<Source, Waiting>,
+    waiting: BTreeMap<Source, Waiting>,
     /// Where each chunk is queued.
-    at: SortedMap<ChunkId, (Option<Source>, Urgency)>,
-    counts: SortedMap<Urgency, usize>,
+    at: BTreeMap<ChunkId, (Option<Source>, Urgency)>,
+    counts: BTreeMap<Urgency, usize>,
 }
 
 impl Queue {

@@ -24,7 +24,7 @@ use crate::master::files::trash;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId};
@@ -48,9 +48,9 @@ pub struct Rebalancer {
     spread: Spread,
     convergence: Convergence,
     /// Chunks whose writes wait for space.
-    blocked: SortedSet<ChunkId>,
+    blocked: BTreeSet<ChunkId>,
     /// Since when writes to a server are refused although its reports show room.
-    unexplained: SortedMap<CsId, Timestamp>,
+    unexplained: BTreeMap<CsId, Timestamp>,
     ticks_since_plan: usize,
     balance_at: Timestamp,
 }

@@ -53,11 +53,11 @@ impl Round {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shards::sorted::SortedSet;
+    use std::collections::BTreeSet;
 
     #[test]
     fn each_chunk_has_its_turn_wherever_a_round_begins() {
-        let chunks = SortedSet::from([1, 3, 4, 7, 9].map(ChunkId));
+        let chunks = BTreeSet::from([1, 3, 4, 7, 9].map(ChunkId));
         let behind = |after: ChunkId| chunks.range(ChunkId(after.0 + 1)..).copied();
         let mut round = Round::default();
         round.begin(5);

@@ -14,7 +14,7 @@ use super::{World, families};
 use crate::master::chunks::placement::domain_of;
 use crate::master::chunks::scheduler::Source;
 use crate::state::{ChunkView, SetAction, SetChange};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, Role};
 
@@ -36,7 +36,7 @@ pub struct Facts<'a> {
 #[derive(Default)]
 pub struct Senders {
     /// Chunks that were handed over and do not wait for their new shard yet.
-    in_transit: SortedMap<ChunkId, Source>,
+    in_transit: BTreeMap<ChunkId, Source>,
     /// The next step begins after this shard.
     last_source: Option<Source>,
 }
@@ -45,7 +45,7 @@ impl Senders {
     /// The changes to propose now. Their chunks have left the queue.
     pub fn step(&mut self, queue: &mut Queue, facts: &Facts<'_>, world: &World<'_>) -> Vec<SetChange> {
         let mut changes = Vec::new();
-        let mut coming = SortedMap::<Source, usize>::new();
+        let mut coming = BTreeMap::<Source, usize>::new();
         self.in_transit.retain(|chunk, _| {
             !queue.is_waiting(*chunk) && (queue.contains(*chunk) || (facts.is_changing)(*chunk))
         });

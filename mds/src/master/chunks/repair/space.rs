@@ -12,7 +12,7 @@ use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
@@ -33,7 +33,7 @@ struct Change {
 
 /// Copies or deletions that the reports of their servers may not show yet.
 #[derive(Default)]
-struct Unreported(SortedMap<(CsId, ChunkId), Change>);
+struct Unreported(BTreeMap<(CsId, ChunkId), Change>);
 
 impl Unreported {
     fn add(&mut self, cs: CsId, chunk: ChunkId, bytes: u64) {
@@ -63,7 +63,7 @@ pub struct FreeSpace {
     taken: Unreported,
     freed: Unreported,
     /// The chunks that had a duplicate on each server, and no better place for it, when they were last looked at.
-    duplicates: SortedMap<CsId, RoaringTreemap>,
+    duplicates: BTreeMap<CsId, RoaringTreemap>,
 }
 
 impl FreeSpace {
@@ -105,7 +105,7 @@ impl FreeSpace {
             chunks.deletions().contains(cs, chunk) || is_changing(chunk) && chunks.is_on(cs, chunk)
         });
         self.duplicates.retain(|cs, chunks| !chunks.is_empty() && world.servers.contains_key(cs));
-        let mut changes = SortedMap::new();
+        let mut changes = BTreeMap::new();
         let mut checks = 0..DROPS_PER_STEP;
         for (&cs, duplicates) in &mut self.duplicates {
             let server = &world.servers[&cs];

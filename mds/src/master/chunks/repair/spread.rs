@@ -24,7 +24,7 @@ use crate::master::chunks::placement::CsView;
 use crate::master::chunks::scheduler::Priority;
 use crate::state::{ChunkView, State, queries};
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::{ChunkId, CsId};
 
@@ -53,18 +53,18 @@ pub struct Spread {
     family_scan: FamilyScan,
     walk: Option<Walk>,
     /// Originals that were forked since their families were last looked at.
-    forked: SortedSet<ChunkId>,
-    revisits: SortedMap<ChunkId, Timestamp>,
+    forked: BTreeSet<ChunkId>,
+    revisits: BTreeMap<ChunkId, Timestamp>,
     heat: Heat,
     /// Hot servers: when they were sampled, and about how many of their chunks belong to open files.
-    sampled: SortedMap<CsId, (Timestamp, usize)>,
+    sampled: BTreeMap<CsId, (Timestamp, usize)>,
 }
 
 /// Goes through a large family twice: to count its writable chunks on each server, and to plan their moves.
 struct Walk {
     family: Family,
     position: usize,
-    counts: SortedMap<CsId, usize>,
+    counts: BTreeMap<CsId, usize>,
     is_counted: bool,
 }
 
@@ -82,7 +82,7 @@ struct Branch {
 struct Layout {
     branches: Vec<Branch>,
     /// The whole family's writable chunks on each server.
-    counts: SortedMap<CsId, usize>,
+    counts: BTreeMap<CsId, usize>,
     limit: usize,
 }
 
@@ -139,7 +139,7 @@ impl Spread {
             cs,
             (world.now, state.chunks().replica_count(cs) as usize * open.len() / sample.len().max(1)),
         );
-        let families: SortedMap<ChunkId, ChunkId> = open
+        let families: BTreeMap<ChunkId, ChunkId> = open
             .into_iter()
             .filter_map(|chunk| Some((state.chunks().families().of(chunk)?, chunk)))
             .collect();
@@ -228,7 +228,7 @@ fn is_open(view: &ChunkView, state: &State) -> bool {
 
 impl Walk {
     fn new(family: Family) -> Walk {
-        Walk { family, position: 0, counts: SortedMap::new(), is_counted: false }
+        Walk { family, position: 0, counts: BTreeMap::new(), is_counted: false }
     }
 
     /// It ends with a whole branch, unless that is very long.
@@ -268,7 +268,7 @@ impl Branch {
 
 impl Layout {
     /// `None` if nothing is to be spread.
-    fn of(branches: Vec<Branch>, counts: &SortedMap<CsId, usize>, world: &World<'_>) -> Option<Layout> {
+    fn of(branches: Vec<Branch>, counts: &BTreeMap<CsId, usize>, world: &World<'_>) -> Option<Layout> {
         if branches.len() < MIN_OPEN_FORKS.min(world.max_forks) || world.max_forks == 0 {
             return None;
         }
@@ -284,7 +284,7 @@ impl Layout {
 
     /// The free branches of the set on a server that has most of them.
     fn largest_group(&self, cs: CsId, filter: impl Fn(&Branch) -> bool) -> Vec<usize> {
-        let mut groups = SortedMap::<&[CsId], Vec<usize>>::new();
+        let mut groups = BTreeMap::<&[CsId], Vec<usize>>::new();
         for (at, branch) in self.branches.iter().enumerate() {
             if branch.is_free && branch.set.contains(&cs) && filter(branch) {
                 groups.entry(&branch.set).or_default().push(at);
@@ -399,7 +399,7 @@ impl Layout {
             return false;
         }
         let settled = || self.branches.iter().filter(|branch| branch.is_free).map(|branch| &branch.tip);
-        let mut led = SortedMap::<CsId, usize>::new();
+        let mut led = BTreeMap::<CsId, usize>::new();
         settled().filter_map(ChunkView::primary).for_each(|cs| *led.entry(cs).or_default() += 1);
         let mut yields = Vec::new();
         for view in settled().filter(|view| !view.is_shared && is_movable(view, world)) {

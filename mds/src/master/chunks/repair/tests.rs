@@ -37,7 +37,7 @@ pub struct Bench {
     scan_budget: ScanBudget,
     pub now: Timestamp,
     /// Fills that were ordered, and how many iterations they still take.
-    fills: SortedMap<ChunkId, (Epoch, u32)>,
+    fills: BTreeMap<ChunkId, (Epoch, u32)>,
     /// Iterations that a fill takes.
     pub fill_iterations: u32,
     pub limits: Limits,
@@ -49,18 +49,18 @@ pub struct Bench {
     pub common_bytes: u64,
     /// Writes a second to each chunk of a file that is open.
     pub writes_per_s: u64,
-    writes: SortedMap<CsId, u64>,
+    writes: BTreeMap<CsId, u64>,
     /// Bytes of a replica on a server of 100 GB; `None`: half of the space is used whatever it holds.
     pub replica_bytes: Option<u64>,
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
-    pub shared_bytes: SortedMap<CsId, u64>,
+    pub shared_bytes: BTreeMap<CsId, u64>,
     /// How many iterations after each whole second a server reports, if any.
-    pub report_iterations: SortedMap<CsId, u64>,
+    pub report_iterations: BTreeMap<CsId, u64>,
     /// Learners made, by server.
-    pub copies_to: SortedMap<CsId, u64>,
+    pub copies_to: BTreeMap<CsId, u64>,
     /// Most fills under way at a time, by primary and by learner.
-    pub most_from: SortedMap<CsId, usize>,
-    pub most_to: SortedMap<CsId, usize>,
+    pub most_from: BTreeMap<CsId, usize>,
+    pub most_to: BTreeMap<CsId, usize>,
     request: u64,
     random: u64,
 }
@@ -73,7 +73,7 @@ impl Bench {
             repair: Repair::default(),
             scan_budget: ScanBudget::default(),
             now: Timestamp(0),
-            fills: SortedMap::new(),
+            fills: BTreeMap::new(),
             fill_iterations: 3,
             limits: Limits { from_shard: 8, to_server: 16, moves: 4 },
             balance_margin: 0.05,
@@ -82,13 +82,13 @@ impl Bench {
             max_forks: 0,
             common_bytes: 0,
             writes_per_s: 0,
-            writes: SortedMap::new(),
+            writes: BTreeMap::new(),
             replica_bytes: None,
-            shared_bytes: SortedMap::new(),
-            report_iterations: SortedMap::new(),
-            copies_to: SortedMap::new(),
-            most_from: SortedMap::new(),
-            most_to: SortedMap::new(),
+            shared_bytes: BTreeMap::new(),
+            report_iterations: BTreeMap::new(),
+            copies_to: BTreeMap::new(),
+            most_from: BTreeMap::new(),
+            most_to: BTreeMap::new(),
             request: 0,
             random: 7,
         };
@@ -210,7 +210,7 @@ impl Bench {
         queries::list_chunks(&self.state, ChunkId(0), u32::MAX)
     }
 
-    fn servers(&self) -> SortedMap<CsId, CsView> {
+    fn servers(&self) -> BTreeMap<CsId, CsView> {
         let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped);
         there
             .map(|(cs, record)| (cs, CsView { margin_bytes: 5 * GB, ..self.registry.view(cs, record) }))
@@ -237,7 +237,7 @@ impl Bench {
                 .filter_map(|c| self.state.chunks().families().of(c))
                 .collect();
             shared_bytes +=
-                (families.len() - SortedSet::from_iter(&families).len()) as u64 * self.common_bytes;
+                (families.len() - BTreeSet::from_iter(&families).len()) as u64 * self.common_bytes;
         }
         let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes);
         Space {
@@ -353,7 +353,7 @@ impl Bench {
     }
 
     fn note_fills(&mut self) {
-        let (mut from, mut to): (SortedMap<CsId, usize>, SortedMap<CsId, usize>) = Default::default();
+        let (mut from, mut to): (BTreeMap<CsId, usize>, BTreeMap<CsId, usize>) = Default::default();
         for (chunk, (epoch, _)) in &self.fills {
             let Some(view) = self.state.chunk(*chunk).filter(|v| v.epoch == *epoch) else { continue };
             *from.entry(view.primary().unwrap()).or_default() += 1;
@@ -456,7 +456,7 @@ fn a_shared_domain_is_repaired_when_a_choice_appears() {
     let new = b.server(3, "");
     assert_eq!(b.repair.stat(b.now).without_place, 20, "until they have one");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
-    assert_eq!(b.copies_to, SortedMap::from([(new, 20)]));
+    assert_eq!(b.copies_to, BTreeMap::from([(new, 20)]));
 }
 
 #[test]
@@ -474,7 +474,7 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.iterations(100);
     assert_eq!(b.copies(), 20, "it is suspected after a complaint");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
-    assert_eq!(b.copies_to, SortedMap::from([(cs[1], 20), (cs[3], 20)]));
+    assert_eq!(b.copies_to, BTreeMap::from([(cs[1], 20), (cs[3], 20)]));
     b.disconnect(cs[3]);
     b.run_until(2000, |b| b.misplaced() == 20);
     b.now = b.now.after(KEEP);
@@ -573,7 +573,7 @@ fn a_server_stays_where_its_domain_is_needed() {
     assert_eq!((b.copies(), b.repair.without_place(cs[0], &b.state)), (0, 10));
     let new = b.server(7, "");
     b.run_until(500, |b| b.state.chunks().replica_count(cs[0]) == 0);
-    assert_eq!(b.copies_to, SortedMap::from([(new, 10)]));
+    assert_eq!(b.copies_to, BTreeMap::from([(new, 10)]));
 }
 
 #[test]
@@ -785,7 +785,7 @@ fn a_server_that_crashes_again_and_again_is_replaced_once() {
         b.connect(cs[2]);
         b.iterations(25);
     }
-    assert_eq!((&b.copies_to, b.state.chunks().replica_count(cs[2])), (&SortedMap::from([(cs[3], 20)]), 0));
+    assert_eq!((&b.copies_to, b.state.chunks().replica_count(cs[2])), (&BTreeMap::from([(cs[3], 20)]), 0));
 }
 
 #[test]

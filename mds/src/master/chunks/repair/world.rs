@@ -8,7 +8,7 @@ use crate::master::servers::{Fitness, Servers};
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, Role};
@@ -18,9 +18,9 @@ pub struct World<'a> {
     pub state: &'a State,
     pub registry: &'a CsRegistry,
     /// All servers, connected or not.
-    pub servers: &'a SortedMap<CsId, CsView>,
+    pub servers: &'a BTreeMap<CsId, CsView>,
     /// As [`placement::tiers`] tells.
-    pub tiers: SortedSet<u8>,
+    pub tiers: BTreeSet<u8>,
     /// Chooses among them.
     pub pool: &'a Pool,
     pub now: Timestamp,

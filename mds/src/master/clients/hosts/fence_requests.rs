@@ -3,7 +3,6 @@
 use crate::server::{Context, Requester};
 use crate::state::{FenceOp, Internal, Refusal, State, queries};
 use shards::ConnId;
-use shards::sorted::SortedMap;
 use std::collections::BTreeMap;
 use wire::Status;
 use wire::mds_api::{
@@ -13,7 +12,7 @@ use wire::mds_api::{
 #[derive(Default)]
 pub struct FenceRequests {
     /// The hosts of connections without a session.
-    declared: SortedMap<ConnId, String>,
+    declared: BTreeMap<ConnId, String>,
 }
 
 impl FenceRequests {

@@ -8,9 +8,8 @@ use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::{FenceOp, Internal, State};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::LeaseId;
 use wire::cs_api::{CsCommand, MOST_REVOKED};
@@ -27,9 +26,9 @@ pub struct Fencing {
     /// The same for shards that are not registered.
     absent_write_until: Timestamp,
     /// The same for shards that do not know a fence, by the numbers of the fences that were sent and are not complete.
-    deadlines: SortedMap<u64, Timestamp>,
+    deadlines: BTreeMap<u64, Timestamp>,
     /// The newest fence that each shard has confirmed.
-    confirmed: SortedMap<ConnId, u64>,
+    confirmed: BTreeMap<ConnId, u64>,
 }
 
 impl Fencing {

@@ -3,7 +3,7 @@
 
 use crate::state::{SetOutcome, State};
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
@@ -18,7 +18,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// How many copies have begun, and when the last one did; and the targets of those that are only proposed.
 #[derive(Default)]
-pub struct Loops(SortedMap<(ChunkId, CsId), (u32, Timestamp)>, SortedMap<ChunkId, CsId>);
+pub struct Loops(BTreeMap<(ChunkId, CsId), (u32, Timestamp)>, BTreeMap<ChunkId, CsId>);
 
 impl Loops {
     pub fn copy_proposed(&mut self, chunk: ChunkId, to: CsId) {

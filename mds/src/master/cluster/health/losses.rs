@@ -6,7 +6,7 @@
 use health::PacketLoss;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::progress::{MAX_OVERDUE, PeerLoss};
@@ -95,7 +95,7 @@ impl Port {
 
 #[derive(Default)]
 pub struct Losses {
-    links: SortedMap<[IpAddr; 2], History>,
+    links: BTreeMap<[IpAddr; 2], History>,
 }
 
 impl Losses {
@@ -122,7 +122,7 @@ impl Losses {
         if lossy.is_empty() {
             return Vec::new();
         }
-        let mut ports = SortedMap::<IpAddr, Port>::new();
+        let mut ports = BTreeMap::<IpAddr, Port>::new();
         for (ends, history) in &lossy {
             for end in ends {
                 let port = ports.entry(*end).or_default();

@@ -5,8 +5,8 @@ use crate::master::servers::{Servers, members};
 use crate::net::LINE_ANSWERS_WITHIN;
 use crate::server::Context;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::cs_api::CsCommand;
@@ -29,9 +29,9 @@ const MAX_TARGETS: usize = 64;
 #[derive(Default)]
 pub struct MasterPaths {
     /// When each metadata server last answered any follower.
-    heard_at: SortedMap<MdsId, Timestamp>,
+    heard_at: BTreeMap<MdsId, Timestamp>,
     /// When a chunk server last reached one of the missing servers at each address.
-    reached_at: SortedMap<IpAddr, Timestamp>,
+    reached_at: BTreeMap<IpAddr, Timestamp>,
     /// The last probe: who makes it, its id, and its targets.
     probe: Option<(ConnId, u64, Vec<IpAddr>)>,
     probe_at: Timestamp,
@@ -65,7 +65,7 @@ impl MasterPaths {
         }
         self.probe_at = servers.now.after(PROBE_EVERY);
         let registry = servers.registry;
-        let mut targets: SortedMap<IpAddr, SocketAddr> =
+        let mut targets: BTreeMap<IpAddr, SocketAddr> =
             missing(servers).map(|(_, addr)| (addr.ip(), addr)).collect();
         let mut witnesses = Vec::new();
         for (cs, _) in members(servers.state).filter(|(cs, _)| servers.fitness(*cs).answers_master()) {
@@ -125,7 +125,7 @@ impl MasterPaths {
 
     /// The addresses and names of the hosts whose sessions are relayed. Commands don't count: they never probe the path.
     pub fn relayed_hosts(&self, cx: &Context<'_>) -> Vec<(IpAddr, String)> {
-        let mut hosts = SortedMap::new();
+        let mut hosts = BTreeMap::new();
         for (peer, addr, _) in cx.net.relayed_peers().filter(|(_, _, at)| cx.now().since(*at) >= BROKEN_AFTER)
         {
             let name = match peer {

@@ -18,7 +18,7 @@ use paths::Paths;
 
 use policies::Policies;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use waits::Waits;
 use wire::mds_api::{Health, HealthCondition, Severity};
@@ -40,7 +40,7 @@ pub struct HealthWatch {
     pub policies: Policies,
     pub attributes: setters::Attributes,
     /// When a server last reported an overdue scrub, and the age of its last pass then.
-    late_scrubs: SortedMap<CsId, (Timestamp, Duration)>,
+    late_scrubs: BTreeMap<CsId, (Timestamp, Duration)>,
     journal: Journal,
     judge_at: Timestamp,
     /// The last sentence about the whole cluster in the event log.

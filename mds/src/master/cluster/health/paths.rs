@@ -5,7 +5,7 @@ use crate::master::servers::Servers;
 use crate::server::Context;
 use health::BadLink;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ClientId, CsId, MdsId};
 
@@ -34,8 +34,8 @@ impl Seen {
 
 #[derive(Default)]
 pub struct Paths {
-    of_mds: SortedMap<(MdsId, MdsId), Seen>,
-    of_clients: SortedMap<ClientId, (Timestamp, Vec<CsId>)>,
+    of_mds: BTreeMap<(MdsId, MdsId), Seen>,
+    of_clients: BTreeMap<ClientId, (Timestamp, Vec<CsId>)>,
 }
 
 impl Paths {

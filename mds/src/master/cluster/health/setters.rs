@@ -5,7 +5,7 @@
 
 use crate::report::backups;
 use crate::state::State;
-use shards::sorted::SortedSet;
+use std::collections::BTreeSet;
 use wire::FileId;
 use wire::property::{BACKUP_MAX_AGE, ENCODING, PARITY_TIER};
 
@@ -17,19 +17,19 @@ const READ_PER_TICK: usize = 100;
 pub struct Setters {
     name: &'static str,
     /// Of the last complete pass, and of this one so far.
-    notable: SortedSet<FileId>,
-    found: SortedSet<FileId>,
+    notable: BTreeSet<FileId>,
+    found: BTreeSet<FileId>,
     /// The next file of this pass. `None` before it has begun.
     next: Option<FileId>,
 }
 
 impl Setters {
     fn of(name: &'static str) -> Setters {
-        Setters { name, notable: SortedSet::new(), found: SortedSet::new(), next: None }
+        Setters { name, notable: BTreeSet::new(), found: BTreeSet::new(), next: None }
     }
 
     /// `is_notable` also gets the files that this pass has found.
-    fn advance(&mut self, state: &State, is_notable: impl Fn(FileId, &SortedSet<FileId>) -> bool) {
+    fn advance(&mut self, state: &State, is_notable: impl Fn(FileId, &BTreeSet<FileId>) -> bool) {
         let from = |first| state.namespace().properties().files_from(self.name, first);
         let first = self.next.or_else(|| from(FileId(0)).nth(ALWAYS_SEEN));
         let mut files = first.into_iter().flat_map(from);
@@ -57,7 +57,7 @@ impl Setters {
     /// The files to look at, in order and with their values.
     pub fn files<'a>(&self, state: &'a State) -> impl Iterator<Item = (FileId, &'a str)> + use<'a> {
         let (properties, name) = (state.namespace().properties(), self.name);
-        let mut files: SortedSet<FileId> = properties.files_from(name, FileId(0)).take(ALWAYS_SEEN).collect();
+        let mut files: BTreeSet<FileId> = properties.files_from(name, FileId(0)).take(ALWAYS_SEEN).collect();
         files.extend(self.notable.iter().chain(self.found.iter()).copied());
         files.into_iter().filter_map(move |file| Some((file, properties.own(file, name)?)))
     }

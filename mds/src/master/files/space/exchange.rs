@@ -11,8 +11,7 @@ use crate::state::queries::space::count_query;
 use crate::state::{Command, Internal, SpaceOp, StoredCount};
 use shards::ConnId;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use wire::cs_api::{CsCommand, CsReply};
 use wire::space::{CountOrder, CountReport, MAX_COUNTS};
 use wire::{ChunkId, CsId};
@@ -38,7 +37,7 @@ pub struct Exchange {
     unproposed: Vec<Pending>,
     /// With the index of their entry.
     proposed: VecDeque<(u64, Pending)>,
-    wanted: ByNumber<ConnId, SortedSet<ChunkId>>,
+    wanted: ByNumber<ConnId, BTreeSet<ChunkId>>,
 }
 
 /// The shard that counts a chunk: its primary, or while that is away the next replica in sync.

@@ -8,8 +8,7 @@ use crate::state::queries::space::{Disk, MIN_COUNTED_BYTES, disk_of, is_counted}
 use crate::state::{ALL_INDEXES, Command, Internal, SpaceOp, State, StoredSpace, queries};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
-use shards::sorted::{SortedMap, SortedSet};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use wire::{ChunkId, FileId};
 
@@ -27,11 +26,11 @@ const ASK_AGAIN: Duration = Duration::from_secs(20);
 const REVIEWED_PER_TICK: usize = 16;
 
 /// The spans of a file that are outdated. `None`: all.
-type Outdated = Option<SortedSet<u32>>;
+type Outdated = Option<BTreeSet<u32>>;
 
 #[derive(Default)]
 struct Tally {
-    spans: SortedMap<u32, StoredSpace>,
+    spans: BTreeMap<u32, StoredSpace>,
     total: StoredSpace,
 }
 
@@ -67,12 +66,12 @@ pub struct Sums {
     /// that the snapshots of a night don't hold up what guests write.
     queues: [VecDeque<(Timestamp, FileId)>; 2],
     passes: [Option<Pass>; 2],
-    tallies: SortedMap<FileId, Tally>,
+    tallies: BTreeMap<FileId, Tally>,
     reviewed: FileId,
     /// Chunks with new counts, whose files are yet to be marked.
     counted: VecDeque<ChunkId>,
     /// The spans that have lacked a count, and when those of each file are summed again.
-    incomplete: ByNumber<FileId, SortedSet<u32>>,
+    incomplete: ByNumber<FileId, BTreeSet<u32>>,
     retries: VecDeque<(Timestamp, FileId)>,
     /// This master has not summed the files from this one on.
     sweep: Option<FileId>,
@@ -228,7 +227,7 @@ impl Sums {
             self.tallies.insert(file, tally);
         }
         if is_whole {
-            self.incomplete.entry(file).and_modify(SortedSet::clear);
+            self.incomplete.entry(file).and_modify(BTreeSet::clear);
         }
         if !incomplete.is_empty() {
             self.retries

@@ -17,8 +17,8 @@ use crate::server::Context;
 use evidence::{Answers, Evidence, Finding};
 use round::Round;
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::mds_api::ClientNote;
 use wire::progress::{MAX_OVERDUE, OverdueRequest, ProbeReport, overdue_after};
@@ -39,7 +39,7 @@ struct Suspect {
     /// It has reported its own disk.
     suspects_disk: bool,
     /// The shards that have reported it. Unless it is at fault, they may be.
-    reporters: SortedMap<CsId, ShardIndex>,
+    reporters: BTreeMap<CsId, ShardIndex>,
     /// The last witness that has reached it.
     reached_by: Option<CsId>,
     round: Option<Round>,
@@ -49,8 +49,8 @@ struct Suspect {
 
 #[derive(Default)]
 pub struct ProgressWatch {
-    suspects: SortedMap<CsId, Suspect>,
-    announcements: SortedSet<(Timestamp, CsId)>,
+    suspects: BTreeMap<CsId, Suspect>,
+    announcements: BTreeSet<(Timestamp, CsId)>,
 }
 
 impl ProgressWatch {
@@ -91,9 +91,9 @@ impl ProgressWatch {
         requests: &[OverdueRequest],
         slow: &[CsId],
         servers: Servers<'_>,
-    ) -> SortedSet<CsId> {
+    ) -> BTreeSet<CsId> {
         let Servers { state, registry, now, .. } = servers;
-        let mut outdated = SortedSet::new();
+        let mut outdated = BTreeSet::new();
         for request in requests.iter().take(MAX_OVERDUE) {
             if let Some(shard) = registry.shard_for(request.cs, request.chunk) {
                 self.suspect(request.cs, shard, now);

@@ -3,8 +3,8 @@
 use super::evidence::Answers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
-use shards::sorted::SortedSet;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use wire::cs_api::CsCommand;
 use wire::progress::{PING_BYTES, PathState, Probe, ProbeReport, overdue_after};
@@ -31,7 +31,7 @@ fn witnesses(
     suspect: CsId,
     turn: u64,
     reached_by: Option<CsId>,
-    suspect_disks: &SortedSet<CsId>,
+    suspect_disks: &BTreeSet<CsId>,
     registry: &CsRegistry,
     cx: &Context<'_>,
 ) -> Vec<(CsId, ConnId, SocketAddr)> {
@@ -70,7 +70,7 @@ impl Round {
         suspect: (CsId, ShardIndex),
         writes: bool,
         reached_by: Option<CsId>,
-        suspect_disks: &SortedSet<CsId>,
+        suspect_disks: &BTreeSet<CsId>,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) -> Option<Round> {

@@ -15,8 +15,8 @@ use crate::server::Context;
 use crate::state::{ChunkView, Internal, Site, SiteOp, State, TwoSites, config};
 use round::{Finding, Round};
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::SiteState;
 use wire::progress::{ProbeReport, overdue_after};
@@ -49,7 +49,7 @@ pub struct SplitWatch {
     /// When the first and the last of the latest rounds began, if all of them have passed.
     connected: Option<(Timestamp, Timestamp)>,
     /// When each primary has first and last complained about a server of the other site.
-    complaints: SortedMap<(CsId, CsId), (Timestamp, Timestamp)>,
+    complaints: BTreeMap<(CsId, CsId), (Timestamp, Timestamp)>,
     winner_is_silent_since: Option<Timestamp>,
     /// The verdict that the other parts of the master know.
     announced: Option<Site>,

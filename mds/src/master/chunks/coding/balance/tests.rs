@@ -16,7 +16,7 @@ const FRAGMENT_BYTES: u64 = 200 << 20;
 struct Model {
     bench: Bench,
     pool: Pool,
-    ring_positions: SortedMap<CsId, RingPosition>,
+    ring_positions: BTreeMap<CsId, RingPosition>,
     sets: Vec<Vec<CsId>>,
     copies: u64,
     seed: u64,
@@ -33,7 +33,7 @@ impl Model {
         let mut m = Model {
             bench: Bench::new(),
             pool,
-            ring_positions: SortedMap::new(),
+            ring_positions: BTreeMap::new(),
             sets: Vec::new(),
             copies: 0,
             seed: 1,

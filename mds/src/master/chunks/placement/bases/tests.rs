@@ -41,10 +41,10 @@ fn small_clusters_get_two_fragments_on_a_host_and_use_all_their_disks() {
             let mut pool = cluster(&vec![&[0; 12][..disks]; hosts]);
             let policy = policy(&pool, encoding, 2, None);
             let random = &mut seeded(1);
-            let mut held: SortedMap<CsId, usize> = pool.servers().keys().map(|cs| (*cs, 0)).collect();
+            let mut held: BTreeMap<CsId, usize> = pool.servers().keys().map(|cs| (*cs, 0)).collect();
             for _ in 0..50 * disks {
                 let holders = policy.place(&pool, &|_| true, random).unwrap();
-                assert_eq!(SortedSet::from_iter(&holders).len(), policy.encoding.fragments());
+                assert_eq!(BTreeSet::from_iter(&holders).len(), policy.encoding.fragments());
                 assert_eq!(most_on_a_host(&pool, &holders), 2);
                 assert!(!pool.is_outside_copysets(&policy.data, &holders));
                 assert_eq!(policy.improve(&holders, &pool, random), None);

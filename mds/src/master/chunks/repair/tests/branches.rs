@@ -8,7 +8,7 @@ const GUESTS: usize = 2000;
 /// The copies of an event.
 #[derive(Default, Debug)]
 pub(super) struct Copies {
-    pub by_sender: SortedMap<CsId, usize>,
+    pub by_sender: BTreeMap<CsId, usize>,
     /// Those that began without a relative to take extents from.
     pub without_extent_source: usize,
     /// Those that began before their target had their original.
@@ -19,7 +19,7 @@ pub(super) struct Copies {
 impl Bench {
     pub(super) fn watch_copies(&mut self, done: impl Fn(&Bench) -> bool) -> Copies {
         let mut copies = Copies::default();
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for _ in 0..5000 {
             self.iterate();
             copies.most_at_once = copies.most_at_once.max(self.fills.len());

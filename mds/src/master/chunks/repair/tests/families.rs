@@ -49,7 +49,7 @@ impl Bench {
 
     /// Iterates until `done`. Returns how many copies have begun without the neighbour that they share most with.
     fn copy_until(&mut self, done: impl Fn(&Bench) -> bool) -> usize {
-        let (mut seen, mut alone) = (SortedSet::new(), 0);
+        let (mut seen, mut alone) = (BTreeSet::new(), 0);
         for _ in 0..5000 {
             self.iterate();
             for view in self.views() {
@@ -81,7 +81,7 @@ impl Bench {
     /// Iterates until all replicas are in their places. Returns how many copies have begun without any extent source, and how many
     /// without one of the two nearest related clones that the learner had.
     fn copy_all(&mut self) -> [usize; 2] {
-        let mut copies = SortedMap::new();
+        let mut copies = BTreeMap::new();
         self.repair.scan_anew(&self.state);
         for _ in 0..5000 {
             self.iterate();
@@ -106,8 +106,8 @@ impl Bench {
 
     fn families_are_together(&self) -> bool {
         let homes =
-            |view: &ChunkView| (view.index, view.in_sync().collect::<SortedSet<_>>().into_iter().collect());
-        self.views().iter().map(homes).collect::<SortedSet<(u32, Vec<CsId>)>>().len() == CHUNKS
+            |view: &ChunkView| (view.index, view.in_sync().collect::<BTreeSet<_>>().into_iter().collect());
+        self.views().iter().map(homes).collect::<BTreeSet<(u32, Vec<CsId>)>>().len() == CHUNKS
     }
 }
 
@@ -118,7 +118,7 @@ fn a_family_is_repaired_on_one_server_from_its_oldest_chunk_on() {
     assert_eq!(b.copy_until(Bench::is_whole), CHUNKS);
     assert!(b.families_are_together());
     let shard = |view: &ChunkView| (view.index, [6, 16].map(|shards| wire::shard_of(view.chunk, shards)));
-    assert_eq!(b.views().iter().map(shard).collect::<SortedSet<_>>().len(), CHUNKS, "on future servers too");
+    assert_eq!(b.views().iter().map(shard).collect::<BTreeSet<_>>().len(), CHUNKS, "on future servers too");
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn a_lender_leaves_its_old_servers_when_a_write_finds_no_space() {
     let (mut b, cs, extent_source) = amid_a_change_of_tier([1, 2, 3]);
     assert!(b.with_world(|repair, world, random| repair.make_room(&extent_source, world, random)));
     b.iterations(10);
-    let servers: SortedSet<CsId> = b.state.chunk(extent_source.chunk).unwrap().in_sync().collect();
+    let servers: BTreeSet<CsId> = b.state.chunk(extent_source.chunk).unwrap().in_sync().collect();
     assert!(servers.iter().eq(&cs[3..]), "{servers:?}");
 }
 

@@ -39,7 +39,7 @@ fn replicas_leave_their_sets_are_not_rebuilt_and_catch_up() {
     assert_eq!(b.iterations(100), 0, "an earlier maintenance has expired");
     b.end_maintenance(9);
     b.run_until(200, Bench::is_whole);
-    assert_eq!(b.copies_to, SortedMap::from([(cs[0], 20)]));
+    assert_eq!(b.copies_to, BTreeMap::from([(cs[0], 20)]));
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn a_host_that_is_still_down_at_the_end_is_rebuilt() {
     b.iterations(600);
     b.end_maintenance(9);
     b.run_until(200, Bench::is_whole);
-    assert_eq!(b.copies_to, SortedMap::from([(cs[3], 20)]));
+    assert_eq!(b.copies_to, BTreeMap::from([(cs[3], 20)]));
 }
 
 #[test]

@@ -77,14 +77,14 @@ impl Bench {
         panic!("it does not come to rest: {} copies", self.copies());
     }
 
-    fn sets(&self) -> SortedSet<SortedSet<CsId>> {
+    fn sets(&self) -> BTreeSet<BTreeSet<CsId>> {
         self.views().iter().map(|view| view.in_sync().collect()).collect()
     }
 
     pub(super) fn most_partners(&self) -> usize {
         let sets = self.sets();
         let partners =
-            |cs| sets.iter().filter(|set| set.contains(&cs)).flatten().collect::<SortedSet<_>>().len();
+            |cs| sets.iter().filter(|set| set.contains(&cs)).flatten().collect::<BTreeSet<_>>().len();
         self.state.cluster().cs_list().map(|(cs, _)| partners(cs).saturating_sub(1)).max().unwrap()
     }
 

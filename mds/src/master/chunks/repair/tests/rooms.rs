@@ -30,7 +30,7 @@ fn missing_in(b: &Bench, name: &str) -> usize {
 
 /// Runs until `done`, and returns how many copies have crossed between the rooms and how many have not.
 fn copies_until(b: &mut Bench, done: impl Fn(&Bench) -> bool) -> (usize, usize) {
-    let mut copies = SortedSet::new();
+    let mut copies = BTreeSet::new();
     for _ in 0..5000 {
         b.iterate();
         for view in b.views() {

@@ -20,7 +20,7 @@ fn led_by_few(fill: impl FnOnce(&mut Bench)) -> (Bench, Vec<CsId>) {
 fn partners(b: &Bench, cs: CsId) -> usize {
     let views = b.views();
     let shared = views.iter().filter(|view| view.role_of(cs).is_some());
-    shared.flat_map(ChunkView::in_sync).collect::<SortedSet<_>>().len() - 1
+    shared.flat_map(ChunkView::in_sync).collect::<BTreeSet<_>>().len() - 1
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn the_busiest_of_30_disks_sends_at_most_twice_the_mean() {
     let lost = cs[29];
     let held = b.state.chunks().replica_count(lost) as usize;
     let sharers = partners(&b, lost);
-    let mut led = SortedMap::<CsId, usize>::new();
+    let mut led = BTreeMap::<CsId, usize>::new();
     for view in b.views().iter().filter(|view| view.role_of(lost).is_some()) {
         *led.entry(view.primary().unwrap()).or_default() += 1;
     }
@@ -55,7 +55,7 @@ fn a_family_changes_its_sender_as_a_whole() {
     let lost = cs[29];
     let families = b.state.chunks().replica_count(lost) as usize / 4;
     let on_lost = b.views().into_iter().filter(|view| view.role_of(lost).is_some());
-    let primaries: SortedSet<CsId> = on_lost.filter_map(|view| view.primary()).collect();
+    let primaries: BTreeSet<CsId> = on_lost.filter_map(|view| view.primary()).collect();
     let copies = b.rebuild(lost);
     assert_eq!((copies.without_extent_source, copies.before_original), (families, 0));
     assert!(copies.by_sender.len() > primaries.len(), "{copies:?}");
