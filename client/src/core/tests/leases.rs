@@ -208,6 +208,13 @@ fn a_write_does_not_go_on_if_its_file_was_lost_while_it_waited_for_the_metadata_
     assert_eq!(write.succeeded(), Some(false));
 }
 
+/// A file that is open without a lease must not vanish, so the master has to record that first.
+#[track_caller]
+fn confirm_kept(rig: &mut Rig) {
+    assert_eq!(rig.asked_names().last(), Some(&"locks"));
+    rig.answer(Ok(MdsReply::Done));
+}
+
 #[test]
 fn a_shared_reader_goes_on_without_a_lease_while_another_host_writes() {
     let mut rig = Rig::new();
@@ -216,6 +223,7 @@ fn a_shared_reader_goes_on_without_a_lease_while_another_host_writes() {
     assert_eq!(open.succeeded(), None, "its writer may be about to close it");
     rig.pass(SECOND);
     rig.answer(opened(0));
+    confirm_kept(&mut rig);
     assert_eq!(open.succeeded(), Some(true));
     // A refused `open` for writing does not make its knowledge any newer.
     rig.pass(SECOND);
@@ -247,6 +255,7 @@ fn a_shared_reader_sees_no_old_pages_when_the_metadata_service_does_not_answer()
     rig.open(Look);
     rig.pass(Duration::from_millis(500));
     rig.answer(opened(0));
+    confirm_kept(&mut rig);
     let dropped = [(); 4].map(|()| {
         rig.pass(Duration::from_millis(700));
         rig.with(acquire::tick);
@@ -268,7 +277,11 @@ fn attributes_that_came_with_a_lease_hold_for_a_moment_and_until_a_change() {
     let changes: [fn(&mut Rig); 5] = [
         |rig| rig.pass(Duration::from_millis(50)),
         Rig::lose_session,
-        make_way, // Others may write to it.
+        // Others may write to it.
+        |rig| {
+            make_way(rig);
+            confirm_kept(rig);
+        },
         |rig| rig.grow_to(0),
         |rig| {
             rig.call(|done| Call::Unlink { parent: wire::ROOT, name: "a".into(), done });
@@ -286,6 +299,7 @@ fn a_shared_reader_does_not_rely_on_an_old_size() {
     rig.open(Look);
     rig.pass(SECOND);
     rig.answer(opened(0));
+    confirm_kept(&mut rig);
     assert_eq!(rig.read(1).succeeded(), Some(true), "it is empty");
     rig.pass(SECOND);
     let read = rig.read(1);
@@ -299,6 +313,7 @@ fn a_reader_that_wants_to_write_makes_way_for_another_one() {
     let mut rig = Rig::with_open_file(Look, opened(1));
     rig.open(Write);
     make_way(&mut rig);
+    confirm_kept(&mut rig);
     assert_eq!(rig.given_back(), [LeaseId(1)]);
 }
 
@@ -346,5 +361,6 @@ fn a_lock_that_must_not_wait_is_refused_if_another_host_writes_to_the_file_in_th
     let heard = flock(&mut rig);
     rig.open_session(2, 1000);
     rig.answer(opened(0));
+    confirm_kept(&mut rig);
     assert_eq!(heard.result(), Some(Ok(crate::call::Flocked::Busy)));
 }
