@@ -320,7 +320,7 @@ pub struct Prepared4 {
 }
 
 impl From<Prepared> for Prepared4 {
-    /// Below feature level 3, a replica is taken to have every write up to its highest sequence.
+    /// Only the mutant `IgnoreGaps` asks without the flag. It takes a replica to have every write up to its highest sequence.
     fn from(state: Prepared) -> Prepared4 {
         let complete = state.last_sequence.max(state.committed);
         Prepared4 { state, holdings: Holdings { complete, ..Holdings::default() } }

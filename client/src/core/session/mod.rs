@@ -45,6 +45,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use wire::dialer::{Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
+use wire::level::Leveled;
 use wire::master_route::MasterRoute;
 use wire::mds_api::{AuditCaller, AuditRequest, ClientNote, MdsReply, MdsRequest, fenced_text, mds_to_try};
 use wire::rights::Subtree;
@@ -413,7 +414,7 @@ impl Session {
         let Some(link) = self.link.as_ref().filter(|link| link.phase == Phase::Ready) else { return };
         let client = self.state.client().expect("a link is ready only in a session");
         let Some(call) = self.calls.get_mut(number) else { return };
-        if self.cluster_info.level.protocol() < call.request().protocol()
+        if self.cluster_info.level < call.request().min_level()
             && let Some(refusal) = call.request().refusal_by(link.version)
         {
             return self.finish(number, into_result(refusal));

@@ -10,7 +10,7 @@ use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Internal, Refusal, config};
 use shards::ConnId;
 use std::collections::BTreeSet;
-use wire::level::needs_level;
+use wire::level::{Leveled, needs_level};
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};
 use wire::{CsId, FeatureLevel, MdsId, Status};
 
@@ -32,7 +32,7 @@ pub fn check_level(request: &MdsRequest, cx: &Context<'_>) -> Result<(), Refusal
     let level = cx.state.level();
     let needed = match request {
         MdsRequest::SetConfig { key, .. } => config::level_of(key),
-        _ => request.level(),
+        _ => request.min_level(),
     };
     if needed > level {
         let what = match request {
