@@ -163,8 +163,8 @@ impl Master {
     }
 
     fn complaints(&mut self) -> Complaints<'_> {
-        let Master { registry, repair, progress, health, split, .. } = self;
-        Complaints { registry, repair, progress, health, split }
+        let Master { registry, repair, progress, split, .. } = self;
+        Complaints { registry, repair, progress, split }
     }
 
     fn register(&mut self, requester: Requester, request: CsRequest, cx: &mut Context<'_>) {

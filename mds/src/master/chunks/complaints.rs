@@ -3,7 +3,6 @@
 
 use super::repair::Repair;
 use super::sets::{leave_out, leave_outdated, primary_around};
-use crate::master::cluster::health::HealthWatch;
 use crate::master::servers::progress::ProgressWatch;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::split::{Screened, SplitWatch};
@@ -45,7 +44,6 @@ pub struct Complaints<'a> {
     pub registry: &'a mut CsRegistry,
     pub repair: &'a mut Repair,
     pub progress: &'a mut ProgressWatch,
-    pub health: &'a mut HealthWatch,
     pub split: &'a mut SplitWatch,
 }
 

@@ -117,7 +117,7 @@ pub fn changes(servers: Servers<'_>, max_partners: usize, wall_ms: u64) -> Vec<P
     };
     let missed: Vec<CsId> = ring_positions.iter().filter(is_missed).map(|(cs, _)| *cs).collect();
     for server in present(servers) {
-        ring_position(&server, &missed, &mut ring_positions, servers);
+        assign_position(&server, &missed, &mut ring_positions, servers);
     }
     let known: BTreeSet<CsId> =
         stored.all().map(|(cs, _)| cs).chain(ring_positions.keys().copied()).collect();
@@ -145,7 +145,7 @@ fn kept(cs: CsId, ring_position: RingPosition, servers: Servers<'_>, wall_ms: u6
 
 /// A server that is new takes a vacant ring position of its host and tier, or else makes one. `missed`: the servers whose
 /// ring positions are vacant, or may be soon.
-fn ring_position(
+fn assign_position(
     server: &Present<'_>,
     missed: &[CsId],
     ring_positions: &mut BTreeMap<CsId, RingPosition>,

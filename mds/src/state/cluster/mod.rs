@@ -14,8 +14,8 @@ mod sites;
 mod verify;
 
 pub(super) use drives::Drives;
+pub use nodes::KEYLESS;
 pub(super) use nodes::Membership;
-pub use nodes::{KEYLESS, NodeRecord};
 pub use rights::ServerId;
 pub(super) use rights::{RightsTable, TokenRecord};
 pub use ring_positions::{PositionChange, RingPosition, RingPositions};

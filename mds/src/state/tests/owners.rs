@@ -55,7 +55,10 @@ impl Bench {
 
 /// A has the write lease, and a generation.
 fn owned() -> (Bench, FileId, LeaseId, Generation) {
-    let mut b = Bench::new();
+    owned_in(Bench::new())
+}
+
+fn owned_in(mut b: Bench) -> (Bench, FileId, LeaseId, Generation) {
     let (file, lease) = b.file("disk");
     assert_eq!(b.owner(B, file, Confirm { advance: false }), Err(Status::LeaseLost), "only the holder");
     let generation = b.owner(A, file, Confirm { advance: false }).unwrap();
@@ -64,7 +67,8 @@ fn owned() -> (Bench, FileId, LeaseId, Generation) {
 
 #[test]
 fn a_generation_outlasts_renewed_leases_and_ends_with_another_writer() {
-    let (mut b, file, lease, generation) = owned();
+    // From level 8 on, another writer at first only suspends it.
+    let (mut b, file, lease, generation) = owned_in(Bench::at_level(wire::FeatureLevel::L7));
     b.ask(A, Op::Settle { lease: ReleasedLease::unchanged(file, lease) });
     let renewed = b.write_lease(A, file, lease).unwrap();
     b.expire(A);

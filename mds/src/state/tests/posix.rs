@@ -191,7 +191,7 @@ fn an_unnamed_file_is_linked_only_by_its_writer_and_a_directory_never() {
 
 #[test]
 fn below_level_4_escapes_acls_and_high_bits_mean_what_they_did() {
-    let mut b = Bench::new();
+    let mut b = Bench::at_level(FeatureLevel::L3);
     assert_eq!(status(&b.create(ROOT, "caf\0e9", FileKind::File)), Status::InvalidArgument);
     let mode = mode_bits::with_umask(0o666, 0o022);
     let made = b.make(ROOT, "f", FileKind::File, mode);

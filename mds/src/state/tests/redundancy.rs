@@ -186,7 +186,7 @@ fn with_clones(count: usize) -> (Bench, ChunkId) {
 }
 
 #[test]
-fn the_index_of_demands_misses_no_clone() {
+fn the_policy_index_misses_no_clone() {
     let (mut b, chunk) = with_clones(1100);
     assert_eq!(b.wish_at("/archive/disk"), Wish::Unset, "a turn does not visit so many");
     assert_eq!((b.settle_policies(chunk), b.wish_at("/archive/disk")), (3, coded("2+1")));
@@ -210,7 +210,7 @@ fn the_index_of_demands_misses_no_clone() {
 }
 
 #[test]
-fn the_index_of_demands_has_new_and_deleted_clones_at_the_next_tick() {
+fn the_policy_index_has_new_and_deleted_clones_at_the_next_tick() {
     let (mut b, chunk) = with_clones(1100);
     b.settle_policies(chunk);
     b.clone_path("/archive/disk", "/prod/last");
@@ -223,7 +223,7 @@ fn the_index_of_demands_has_new_and_deleted_clones_at_the_next_tick() {
 }
 
 #[test]
-fn the_index_of_demands_is_known_to_lag_until_it_has_the_last_clone_of_a_changed_directory() {
+fn the_policy_index_is_known_to_lag_until_it_has_the_last_clone_of_a_changed_directory() {
     let (mut b, chunk) = with_clones(1100);
     b.settle_policies(chunk);
     b.set_at("/archive", ENCODING, "none");
@@ -313,7 +313,7 @@ fn stir_policies(b: &mut Bench, template: FileId, rng: &mut Rng) {
 }
 
 #[test]
-fn the_index_of_demands_follows_each_kind_of_change() {
+fn the_policy_index_follows_each_kind_of_change() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let (mut b, chunk) = with_clones(70);
@@ -331,7 +331,7 @@ fn the_index_of_demands_follows_each_kind_of_change() {
 }
 
 #[test]
-fn the_index_of_demands_follows_a_snapshot_that_is_deleted_in_steps() {
+fn the_policy_index_follows_a_snapshot_that_is_deleted_in_steps() {
     let (mut b, chunk) = with_clones(0);
     ["/archive/guests", "/archive/guests/all"].into_iter().for_each(|path| b.make_directory(path));
     let clones = Vec::from_iter((1..100).map(|nth| format!("/archive/guests/all/{nth}")));

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vacant_seat_ends_no_other_copyset_and_its_own_are_completed() {
+    fn a_vacant_ring_position_ends_no_other_copyset_and_its_own_are_completed() {
         for (hosts, disks, width) in [(40, 1, 3), (5, 6, 3), (3, 12, 3), (50, 12, 3), (10, 3, 6), (50, 12, 6)]
         {
             let servers = cluster(hosts, disks);

@@ -67,6 +67,20 @@ pub struct Bench {
 
 impl Bench {
     pub fn new() -> Bench {
+        let mut b = Bench::before_families();
+        b.raise_level();
+        b
+    }
+
+    fn raise_level(&mut self) {
+        self.apply(Command::internal(
+            1,
+            Internal::RaiseLevel { level: wire::FeatureLevel::NEWEST.0, id: [2; 16] },
+        ));
+    }
+
+    /// The related clones of the chunks that are made until [`Bench::raise_level`] stay unknown.
+    fn before_families() -> Bench {
         let mut b = Bench {
             state: State::new(),
             registry: CsRegistry::new(Timestamp(0)),
@@ -92,10 +106,6 @@ impl Bench {
             request: 0,
             random: 7,
         };
-        b.apply(Command::internal(
-            1,
-            Internal::RaiseLevel { level: wire::FeatureLevel::NEWEST.0, id: [2; 16] },
-        ));
         b.ask(Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce: 1 });
         b
     }
@@ -310,7 +320,7 @@ impl Bench {
     pub fn iterate(&mut self) -> usize {
         self.now = self.now.after(ITERATION);
         self.heartbeats();
-        self.ring_position();
+        self.assign_positions();
         let scheduler = &mut Scheduler::new(self.limits);
         let mut budget = std::mem::take(&mut self.scan_budget);
         budget.begin_tick(crate::server::Pace::FULL);
@@ -340,7 +350,7 @@ impl Bench {
     }
 
     /// As the master does at its ticks.
-    pub fn ring_position(&mut self) {
+    pub fn assign_positions(&mut self) {
         let ring_positions =
             position_keeper::changes(self.at_present(), self.pool.max_partners(), self.now.0 / 1_000_000);
         if !ring_positions.is_empty() {
@@ -1164,9 +1174,10 @@ fn new_servers_are_filled_with_no_more_than_is_needed() {
 
 #[test]
 fn balance_does_not_fill_the_cluster_with_copies_of_clones() {
-    let mut b = Bench::new();
+    let mut b = Bench::before_families();
     let old: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
     b.file("clones", &in_turn(&old, 1, 1800));
+    b.raise_level();
     // Each has 60 GB, which would be 600 elsewhere.
     b.replica_bytes = Some(GB);
     b.shared_bytes = old.iter().map(|cs| (*cs, GB / 10 * 9)).collect();

@@ -45,8 +45,9 @@ struct Script {
     /// Of a shard.
     registration: Option<CsRequest>,
     space: Space,
-    /// A server that it fails to backfill.
+    /// A server that it fails to reach, and one whose disk fails its backfills.
     cut_from: Option<CsId>,
+    refused_by: Option<CsId>,
     /// The longest operation of its disk, as its heartbeats tell.
     longest_io_us: u32,
     /// `None`: its disk refuses the archive.
@@ -58,6 +59,7 @@ enum Order {
     Tell(CsRequest),
     Free(u64),
     CutFrom(Option<CsId>),
+    RefusedBy(Option<CsId>),
     DiskTakes(u32),
     TakesArchive(bool),
 }
@@ -112,6 +114,9 @@ impl Script {
             let (chunk, epoch, cs) = (set.chunk, set.epoch, learner.cs);
             let request = match self.cut_from == Some(cs) {
                 true => suspect(ChunkReport { chunk, epoch }, cs, "connecting: timed out"),
+                false if self.refused_by == Some(cs) => {
+                    suspect(ChunkReport { chunk, epoch }, cs, wire::Status::IoError.text())
+                }
                 false => CsRequest::Joined { chunk, epoch, cs },
             };
             self.tell(&request, io);
@@ -164,6 +169,7 @@ impl Node for Script {
             Event::Message(Order::TakesArchive(takes)) => self.archive = takes.then(Default::default),
             Event::Message(Order::DiskTakes(us)) => self.longest_io_us = us,
             Event::Message(Order::CutFrom(cs)) => self.cut_from = cs,
+            Event::Message(Order::RefusedBy(cs)) => self.refused_by = cs,
             _ => {}
         }
     }
@@ -256,6 +262,7 @@ impl Cluster {
             registration,
             space: Space { total_bytes: 100 * GB, free_bytes: 100 * GB, ..Space::default() },
             cut_from: None,
+            refused_by: None,
             longest_io_us: 0,
             archive: Some(Default::default()),
         };
@@ -587,7 +594,19 @@ fn a_replica_behind_a_broken_link_is_waited_for_until_the_offline_timeout() {
 }
 
 #[test]
-fn broken_paths_and_the_repair_that_keeps_trying_them() {
+fn a_repair_that_keeps_failing() {
+    let mut c = Cluster::new(1, 3);
+    let (chunk, servers) = c.chunk();
+    c.order(servers[0], Order::RefusedBy(Some(servers[2])));
+    c.order(servers[0], Order::Tell(suspect(chunk, servers[2], wire::Status::IoError.text())));
+    c.expect(&[ChunksDegraded, RepairLoop]);
+    c.order(servers[0], Order::RefusedBy(None));
+    c.expect(&[RepairLoop]);
+    c.expect(&[]);
+}
+
+#[test]
+fn broken_paths() {
     let mut c = Cluster::new(1, 3);
     // One reset connection is no broken path, and neither is a replica that answers with errors.
     let (chunk, servers) = c.chunk();
@@ -607,9 +626,7 @@ fn broken_paths_and_the_repair_that_keeps_trying_them() {
         health.conditions[0].cause,
         format!("CS#{primary} (host{primary}) can't reach CS#{other} (host{other})")
     );
-    c.expect(&[CsPathBroken, ChunksDegraded, RepairLoop]);
     c.order(primary, Order::CutFrom(None));
-    c.expect(&[RepairLoop]);
     c.expect(&[]);
 
     c.ask(MdsRequest::Unreachable { client: CLIENT, servers: vec![CsId(2), CsId(99)] });

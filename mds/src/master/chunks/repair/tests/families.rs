@@ -184,14 +184,14 @@ fn assert_stays_shared(moved: usize, event: impl Fn(&mut Bench, &[CsId])) {
 }
 
 #[test]
-fn relatives_with_different_primaries_stay_shared_when_servers_are_removed() {
+fn related_clones_with_different_primaries_stay_shared_when_servers_are_removed() {
     for removed in 1..=3 {
         assert_stays_shared(removed, |b, cs| cs[..removed].iter().for_each(|cs| b.drain(*cs, true)));
     }
 }
 
 #[test]
-fn relatives_with_different_primaries_stay_shared_when_a_server_is_lost_during_a_removal() {
+fn related_clones_with_different_primaries_stay_shared_when_a_server_is_lost_during_a_removal() {
     assert_stays_shared(2, |b, cs| {
         b.drain(cs[1], true);
         b.disconnect(cs[0]);
@@ -199,7 +199,7 @@ fn relatives_with_different_primaries_stay_shared_when_a_server_is_lost_during_a
 }
 
 #[test]
-fn relatives_with_different_primaries_stay_shared_on_another_tier() {
+fn related_clones_with_different_primaries_stay_shared_on_another_tier() {
     assert_stays_shared(3, |b, cs| {
         (4..).zip(&cs[3..]).for_each(|(host, cs)| b.register(*cs, host, "", 1));
         b.set(ROOT, "tier", "1");
@@ -207,7 +207,7 @@ fn relatives_with_different_primaries_stay_shared_on_another_tier() {
 }
 
 #[test]
-fn no_lender_stays_for_copies_that_have_no_place() {
+fn no_extent_source_stays_for_copies_that_have_no_place() {
     let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 4, false);
     b.mix_primaries(2);
     cs[..3].iter().for_each(|cs| b.drain(*cs, true));
@@ -231,7 +231,7 @@ fn amid_a_change_of_tier(hosts: [u8; 3]) -> (Bench, Vec<CsId>, ChunkView) {
 }
 
 #[test]
-fn a_lender_leaves_its_old_servers_when_a_write_finds_no_space() {
+fn an_extent_source_leaves_its_old_servers_when_a_write_finds_no_space() {
     let (mut b, cs, extent_source) = amid_a_change_of_tier([1, 2, 3]);
     assert!(b.with_world(|repair, world, random| repair.make_room(&extent_source, world, random)));
     b.iterations(10);
@@ -256,7 +256,7 @@ fn a_removal_does_not_wait_for_a_change_of_tier() {
 }
 
 #[test]
-fn the_new_replica_of_a_lender_is_not_dropped_as_a_duplicate() {
+fn the_new_replica_of_an_extent_source_is_not_dropped_as_a_duplicate() {
     let (mut b, cs) = Bench::with_families(4, false);
     b.register(cs[3], 1, "", 1);
     // All replicas fill the new server so far that it drops duplicates.

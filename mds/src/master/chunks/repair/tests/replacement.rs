@@ -152,7 +152,7 @@ fn an_addition_copies_little_more_than_the_new_disks_get() {
 }
 
 #[test]
-fn a_seat_passes_on_within_its_host_and_is_given_up_after_a_week() {
+fn a_ring_position_passes_on_within_its_host_and_is_given_up_after_a_week() {
     let (mut b, cs) = cluster(0);
     kill(&mut b, &cs[..2]);
     b.settle();
