@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pstorage_tools::commands::setup::token::JoinToken;
+use pstorage_tools::JoinToken;
 use wire::rights::Rights;
 use wire::token::{Token, TokenId};
 

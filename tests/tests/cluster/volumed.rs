@@ -190,11 +190,9 @@ fn attachments(c: &Cluster, path: &str) -> Vec<Value> {
 }
 
 fn grow(c: &Cluster, path: &str, size: u64) -> Result<bool, String> {
-    let context =
-        pstorage_tools::Context { cluster: Some("local".into()), etc: c.dir.path("etc").into(), json: false };
-    let mut link = context.link()?;
+    let mut link = admin::Access { cluster: "local".into(), etc: c.dir.path("etc").into() }.link()?;
     let file = link.resolve(path)?.file;
-    Ok(pstorage_tools::attached::grow(&mut link, file, size)?)
+    Ok(admin::attached::grow(&mut link, file, size)?)
 }
 
 /// Submits a write in each slot of each queue, and returns what the disk then begins with.

@@ -4,14 +4,14 @@
 use super::stream::Identity;
 use crate::Error;
 use admin::Access;
-use client::{Call, ClientCore, ClientError, Cluster, Result};
+use client::{ClientCore, ClientError, Cluster, Result};
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use wire::ask::{self, Request};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{
-    ChunkLineage, DirEntry, FileAttr, FileKind, MdsReply, Mirror, MirrorInfo, SnapshotId, SnapshotInfo,
+    ChunkLineage, DirEntry, FileAttr, FileKind, Mirror, MirrorInfo, SnapshotId, SnapshotInfo,
 };
 use wire::{ClientId, FileId, ROOT, Status};
 
@@ -37,13 +37,8 @@ pub struct Hold<'a> {
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
         // Nobody waits for it: the cluster may be unreachable, and the hold ends with the connection too.
-        let request = ask::Hold { client: OWN, root: self.root, is_held: false }.into_message();
-        self.site.cluster.submit(Call::Mds { request, done: Box::new(drop) });
+        self.site.cluster.submit_mds(ask::Hold { client: OWN, root: self.root, is_held: false }, drop);
     }
-}
-
-fn typed<R: Request>(reply: MdsReply) -> Result<R::Reply> {
-    R::reply(reply).map_err(|why| ClientError::Io { detail: why.to_string() })
 }
 
 pub fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
@@ -108,27 +103,25 @@ impl Site {
     }
 
     pub fn ask<R: Request>(&self, request: R) -> Result<R::Reply> {
-        typed::<R>(self.cluster.mds(request.into_message())?)
+        self.cluster.mds(request)
     }
 
     /// Has many requests in flight, as the cluster may be far away. Ends at the first error that is no refusal.
-    pub fn all<R: Request>(&self, requests: impl Iterator<Item = R>) -> Result<Vec<Result<R::Reply>>> {
-        let mut requests = requests.map(R::into_message).fuse();
-        let (mut asked, mut replies): (VecDeque<Receiver<Result<MdsReply>>>, _) =
+    pub fn all<R: Request<Reply: Send + 'static> + 'static>(
+        &self,
+        requests: impl Iterator<Item = R>,
+    ) -> Result<Vec<Result<R::Reply>>> {
+        let mut requests = requests.fuse();
+        let (mut asked, mut replies): (VecDeque<Receiver<Result<R::Reply>>>, _) =
             (VecDeque::new(), Vec::new());
         loop {
             for request in requests.by_ref().take(super::MAX_REQUESTS - asked.len()) {
                 let (tell, hear) = channel();
-                self.cluster
-                    .submit(Call::Mds { request, done: Box::new(move |reply| drop(tell.send(reply))) });
+                self.cluster.submit_mds(request, move |reply| drop(tell.send(reply)));
                 asked.push_back(hear);
             }
             let Some(oldest) = asked.pop_front() else { return Ok(replies) };
-            match oldest
-                .recv()
-                .map_err(|_| ClientError::Closed("the client has stopped"))?
-                .and_then(typed::<R>)
-            {
+            match oldest.recv().map_err(|_| ClientError::Closed("the client has stopped"))? {
                 Err(error) if error.status().is_none() => return Err(error),
                 reply => replies.push(reply),
             }

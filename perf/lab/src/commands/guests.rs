@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
-use wire::ask::{self, Request};
+use wire::ask;
 use wire::mds_api::*;
 use wire::property::{IOPS_LIMIT, QUOTA};
 use wire::schedule::SNAPSHOT_SCHEDULE;
@@ -88,12 +88,8 @@ fn block(write: u64) -> Vec<u8> {
     write.to_le_bytes().repeat(BLOCK_BYTES / 8)
 }
 
-fn send<R: Request>(cluster: &Cluster, request: R) -> Result<R::Reply> {
-    Ok(R::reply(cluster.mds_message(request.into_message())?)?)
-}
-
 fn set(tool: &Cluster, file: FileId, name: &str, value: &str) -> Result<()> {
-    send(tool, ask::SetProperty { file, name: name.into(), value: Some(value.into()), recursive: false })
+    Ok(tool.mds(ask::SetProperty { file, name: name.into(), value: Some(value.into()), recursive: false })?)
 }
 
 /// The end of its session ends the lease, which would keep the first clones waiting.
@@ -116,7 +112,7 @@ fn make_guests(tool: &Cluster, file: FileId, guests: usize) -> Result<Vec<Guest>
         set(tool, directory, QUOTA, "100G")?;
         set(tool, directory, IOPS_LIMIT, "1000")?;
         let clone = ask::CloneFile { client: ClientId(0), file, parent: directory, name: "disk.raw".into() };
-        Ok(Guest { directory, disk: send(tool, clone)?.file })
+        Ok(Guest { directory, disk: tool.mds(clone)?.file })
     })
 }
 
@@ -147,7 +143,7 @@ impl StandIn {
                 state: AttachmentState::Owned,
             };
             let change = Box::new(AttachmentChange::Put(record));
-            send(&cluster, ask::ChangeAttachment { client: ClientId(0), file, change })?;
+            cluster.mds(ask::ChangeAttachment { client: ClientId(0), file, change })?;
             volumes.push(VolumeReport {
                 file,
                 frontend,
@@ -165,7 +161,7 @@ impl StandIn {
 
     fn serve(self, has_ended: &AtomicBool) {
         while !has_ended.load(Relaxed) {
-            if let Err(why) = send(&self.cluster, self.report.clone()) {
+            if let Err(why) = self.cluster.mds(self.report.clone()) {
                 eprintln!("a stand-in's report: {why}");
             }
             sleep(Duration::from_secs(1));
@@ -199,7 +195,7 @@ fn follow_schedules(args: &Args, tool: &Cluster, guests: &[Guest]) -> Result<[Du
     in_parallel(guests.len(), |number| set(tool, guests[number].directory, SNAPSHOT_SCHEDULE, "1d:7"))?;
     let scheduled = began.elapsed();
     in_parallel(guests.len(), |number| {
-        while send(tool, ask::ListSnapshots { file: guests[number].directory })?.is_empty() {
+        while tool.mds(ask::ListSnapshots { file: guests[number].directory })?.is_empty() {
             if began.elapsed() > SNAPSHOTS_WITHIN {
                 return Err(format!("guest {number} has no snapshot after {SNAPSHOTS_WITHIN:?}").into());
             }

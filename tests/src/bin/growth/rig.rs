@@ -178,7 +178,7 @@ impl Rig {
     fn start_server(&mut self, number: u8) {
         let (sender, answers) = channel();
         let host = self.world.add_host("chunk server", [10, 0, 2, number].into());
-        self.world.start(host, Fleet::new(MASTER, 1, 1, true, sender));
+        self.world.start(host, Fleet::new(MASTER, 1, 1, sender));
         assert!(matches!(receive(&mut self.world, &answers), Answer::Connected));
         let request = MdsRequest::NewCs { host: "new".into(), nonce: [number + 1; 16] };
         self.world.message::<Fleet>(host, fleet::Order::Ask(Box::new(request)));

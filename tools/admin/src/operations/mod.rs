@@ -40,7 +40,7 @@ impl Metadata for MdsLink {
 
 impl Metadata for Cluster {
     fn ask<R: Request>(&mut self, request: R) -> Result<R::Reply> {
-        Ok(R::reply(self.mds(request.into_message())?)?)
+        Ok(self.mds(request)?)
     }
 
     fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
