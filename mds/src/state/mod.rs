@@ -57,8 +57,8 @@ pub(crate) use answer::{Changes, Effect, Outcome, Refusal, SetOutcome};
 pub use answer::{ChunkView, Reply};
 pub(crate) use audit::{AuditLog, Author, may_be_recorded, search_audit};
 pub(crate) use chunks::{
-    ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Link, LostFile, NO_SERVER, Outgrown, Rebase, Sealed,
-    StoredCount, Totals, Usage, chunks_behind,
+    ALL_INDEXES, BaseRecord, Chunks, Link, LostFile, NO_SERVER, Rebase, Sealed, StoredCount, Totals, Usage,
+    chunks_behind,
 };
 pub use chunks::{Fragment, Stage};
 pub(crate) use cluster::{
@@ -67,8 +67,8 @@ pub(crate) use cluster::{
 };
 pub(crate) use cluster::{MdsPlace, SiteOp, TwoSites};
 pub use cluster::{Site, room_of};
-pub(crate) use command::{COMMAND_VERSION, CommandError, Internal};
 pub use command::{Command, Op, Placement, SetAction, SetChange};
+pub(crate) use command::{CommandError, Internal};
 pub(crate) use format::{StateReader, StateWriter};
 pub(crate) use leases::{Fence, Leases, Obstacle};
 pub use namespace::DEFAULT_POLICY;
@@ -83,8 +83,13 @@ pub(crate) use queries::{AncestorView, NameWalk, RepairStep, changed_by, set_exp
 pub(crate) use quotas::{Quota, Quotas, Tree, TreeSize};
 pub(crate) use recovery::{Recoveries, Recovery};
 pub(crate) use snapshots::{NewRollback, NewSnapshot, Snapshots};
-pub(crate) use verify::Part;
 pub use verify::Violation;
+#[cfg(test)]
+pub(crate) use {
+    chunks::{AbandonedChunk, Outgrown},
+    command::COMMAND_VERSION,
+    verify::Part,
+};
 
 use format::{Counters, Layout, Small, state_from_head};
 use namespace::{Body, Inode};

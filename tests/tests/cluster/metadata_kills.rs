@@ -92,7 +92,7 @@ fn kills(test: &str, seed: u64, for_so_long: Duration) {
     let mut rng = Rng::new(seed);
     let first = connect(&c);
     let directories: Vec<FileId> = (0..DIRECTORIES)
-        .map(|n| match first.mds(make(ROOT, format!("directory-{n}"))) {
+        .map(|n| match first.mds_message(make(ROOT, format!("directory-{n}"))) {
             Ok(MdsReply::Created { attr, .. }) => attr.file,
             other => panic!("{other:?}"),
         })

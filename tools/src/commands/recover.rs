@@ -12,7 +12,7 @@ use mds::control::{KIND, MdsControl, MdsPeer};
 use mds::recovery::{MetadataCopy, Reader, Recovered, SUPERSEDED, backup};
 use nix::sys::stat::{Mode, umask};
 use serde_json::{Value, json};
-use shards::host::{random_bytes, random_hex, unix_ms};
+use shards::host::{random_hex, unix_ms};
 use shards::plural;
 use shards::ring::{self, RingConfig};
 use shards::text::{at, none_if_missing};

@@ -38,8 +38,7 @@ pub(crate) use base_policies::{
 pub use chunks::all_chunks;
 pub(super) use chunks::awaits_whole_replica;
 pub(crate) use chunks::{
-    chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, list_chunks,
-    missing_chunks,
+    chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, missing_chunks,
 };
 pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
@@ -82,7 +81,7 @@ pub(super) use redundancy::chunk_policy;
 pub(crate) use redundancy::{parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
 pub(crate) use repair::{RepairStep, may_give_up, repair_step};
 pub(super) use requests::remembers_answer_to;
-pub(crate) use requests::{answer_query, lookup, read_dir, resolve};
+pub(crate) use requests::{answer_query, lookup, resolve};
 pub(crate) use rights::{
     describe_nodes, describe_rights, describe_tokens, is_visible, rights_by_proof, sessions_without_node,
     valid_leases,
@@ -98,3 +97,5 @@ pub(crate) use tenants::{administrators_property, attribute_against_move};
 pub(crate) use trash::path_in_trash;
 pub(crate) use views::has_view;
 pub(super) use views::shown_in;
+#[cfg(test)]
+pub(crate) use {chunks::list_chunks, requests::read_dir};
