@@ -57,7 +57,7 @@ pub fn proves(listing: &Listing, other: &Listing) -> bool {
     let is_current = |r: &Version| {
         r.sequence == version.sequence || r.sequence > version.sequence && other.base().is_none()
     };
-    listing.relatives.first().is_some_and(|r| r.chunk == version.chunk && is_current(r))
+    listing.related_clones.first().is_some_and(|r| r.chunk == version.chunk && is_current(r))
 }
 
 /// For each extent, whether it is the same in two chunks. `proof`: a listing of one that [`proves`] what they share.
@@ -230,7 +230,7 @@ impl Cluster {
     }
 }
 
-/// As [`compare`], at a time when relatives are on the same base. Between two bases nothing proves that an extent is unchanged,
+/// As [`compare`], at a time when related clones are on the same base. Between two bases nothing proves that an extent is unchanged,
 /// so each rebase would cost a full backup of its chunk.
 fn compare_at_rest(
     new: &Side,

@@ -175,7 +175,7 @@ impl ArchiveFiles {
 
     fn list(&mut self, conn: ConnId, membership: Option<CsMembership>) {
         let slots = self.slots.iter().map(|slot| slot.contents).collect();
-        self.replies.push((conn, ArchiveReply::Slots { slots, roster: membership }));
+        self.replies.push((conn, ArchiveReply::Slots { slots, membership }));
     }
 
     /// Begins commands until one needs the disk.

@@ -1047,7 +1047,7 @@ impl Node for CsShard {
                 }
             }
             Event::Disk { op: probes::PROBE_OP, .. } => self.progress.probes.written(io.now()),
-            Event::Disk { op: recovery_records::LEDGER_OP, result } => {
+            Event::Disk { op: recovery_records::RECORDS_OP, result } => {
                 self.recovery_records.written(result.map(drop))
             }
             Event::Disk { op: ARCHIVE_OP, result } => {

@@ -52,7 +52,7 @@ impl GenerationHead {
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum ArchiveCommand {
     List,
-    /// Like List, and the answer has the roster of the shard's ledger.
+    /// Like List, and the answer has the membership from the shard's recovery records.
     ListWithMembership,
     /// Stores whole blocks durably, and after them the head. Bytes that the stored head covers are never overwritten.
     Write {
@@ -78,7 +78,7 @@ pub enum ArchiveReply {
     /// The command is done, and the slots hold this.
     Slots {
         slots: Vec<SlotContents>,
-        roster: Option<CsMembership>,
+        membership: Option<CsMembership>,
     },
     Data(Vec<u8>),
     Failed {

@@ -365,10 +365,10 @@ pub enum CsCommand {
     /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
     Rights(RightsUpdate),
     /// Before and after Repair: the learner has these chunks, which may share extents with this one.
-    Relatives {
+    RelatedClones {
         chunk: ChunkId,
         epoch: Epoch,
-        relatives: Vec<ChunkId>,
+        related_clones: Vec<ChunkId>,
     },
     Coding(Box<CodingCommand>),
     /// Also from a recovery, which does not register the shard.

@@ -5,7 +5,7 @@
 //! | words | field |
 //! |---|---|
 //! | 0..4 | chunk and sequence, each with its low word first |
-//! | 4 | number of relatives |
+//! | 4 | number of related clones |
 //! | 4 for each relative | its chunk and sequence |
 //! | 2 for each extent | bits 0..16: [`Extent::blocks`], 16..24: [`Extent::same_as`], 24: [`Extent::is_shared`]; then the digest |
 
@@ -13,8 +13,8 @@ use crate::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Sequence};
 
 /// The unit in which chunks share data, bytes.
 pub const EXTENT_BYTES: u64 = 64 << 10;
-/// Maximum number of relatives in a listing: [`Extent::same_as`] has a bit for each.
-pub const MAX_RELATIVES: usize = 8;
+/// Maximum number of related clones in a listing: [`Extent::same_as`] has a bit for each.
+pub const MAX_RELATED_CLONES: usize = 8;
 /// Extents of the largest chunk.
 pub const MAX_EXTENTS: usize = 4096;
 
@@ -49,7 +49,7 @@ pub struct Listing {
     /// With the last sequence that the replica has stored.
     pub version: Version,
     /// With their watermarks on the same server. That of a relative which shares nothing is 0.
-    pub relatives: Vec<Version>,
+    pub related_clones: Vec<Version>,
     /// From the start of the chunk. Those behind the last one are holes.
     pub extents: Vec<Extent>,
 }
@@ -57,8 +57,8 @@ pub struct Listing {
 impl Listing {
     /// What a client sends: it names only the chunk to compare with.
     pub fn question(relative: Option<ChunkId>) -> Listing {
-        let relatives = relative.map(|chunk| Version { chunk, sequence: Sequence(0) });
-        Listing { relatives: relatives.into_iter().collect(), ..Listing::default() }
+        let related_clones = relative.map(|chunk| Version { chunk, sequence: Sequence(0) });
+        Listing { related_clones: related_clones.into_iter().collect(), ..Listing::default() }
     }
 
     /// Bytes of the blocks that hold data.
@@ -74,8 +74,8 @@ impl Listing {
 
     /// The base of a coded chunk, and its bit in [`Extent::same_as`].
     pub fn base(&self) -> Option<(ChunkId, u8)> {
-        let last = self.relatives.last().filter(|last| **last == Version::of_base(last.chunk))?;
-        Some((last.chunk, 1 << (self.relatives.len() - 1)))
+        let last = self.related_clones.last().filter(|last| **last == Version::of_base(last.chunk))?;
+        Some((last.chunk, 1 << (self.related_clones.len() - 1)))
     }
 
     /// Whether some extent is in the same place as that of a related chunk.
@@ -85,13 +85,13 @@ impl Listing {
     }
 
     pub fn encode(&self) -> BlockCrcs {
-        assert!(self.relatives.len() <= MAX_RELATIVES && self.extents.len() <= MAX_EXTENTS);
+        assert!(self.related_clones.len() <= MAX_RELATED_CLONES && self.extents.len() <= MAX_EXTENTS);
         let of_version = |Version { chunk, sequence }: &Version| {
             [chunk.0 as u32, (chunk.0 >> 32) as u32, sequence.0 as u32, (sequence.0 >> 32) as u32]
         };
         let mut words = of_version(&self.version).to_vec();
-        words.push(self.relatives.len() as u32);
-        words.extend(self.relatives.iter().flat_map(of_version));
+        words.push(self.related_clones.len() as u32);
+        words.extend(self.related_clones.iter().flat_map(of_version));
         for extent in &self.extents {
             words.push(
                 u32::from(extent.blocks)
@@ -108,9 +108,9 @@ impl Listing {
         let number = |words: &[BlockCrc]| u64::from(words[0].0) | u64::from(words[1].0) << 32;
         let version =
             |w: &[BlockCrc]| Version { chunk: ChunkId(number(w)), sequence: Sequence(number(&w[2..])) };
-        let count = words.get(4).map(|word| word.0 as usize).filter(|count| *count <= MAX_RELATIVES);
+        let count = words.get(4).map(|word| word.0 as usize).filter(|count| *count <= MAX_RELATED_CLONES);
         let count = count.ok_or_else(malformed)?;
-        let (relatives, extents) = words[5..].split_at_checked(4 * count).ok_or_else(malformed)?;
+        let (related_clones, extents) = words[5..].split_at_checked(4 * count).ok_or_else(malformed)?;
         let has_spare_bits = |w: &[BlockCrc]| w[0].0 >> 25 != 0 || (w[0].0 >> 16 & 0xff) >> count != 0;
         if extents.len() % 2 != 0 || extents.len() > 2 * MAX_EXTENTS || extents.chunks(2).any(has_spare_bits)
         {
@@ -124,7 +124,7 @@ impl Listing {
         };
         Ok(Listing {
             version: version(words),
-            relatives: relatives.chunks(4).map(version).collect(),
+            related_clones: related_clones.chunks(4).map(version).collect(),
             extents: extents.chunks(2).map(extent).collect(),
         })
     }
@@ -139,7 +139,7 @@ mod tests {
         let shared = Extent { blocks: 0x8001, same_as: 1, is_shared: true, digest: 9 };
         let own = Extent { blocks: 7, digest: 10, ..Extent::default() };
         let extents = vec![shared, Extent::default(), own];
-        Listing { version: version(2 << 32 | 1, 3), relatives: vec![version(4, 6 << 32 | 5)], extents }
+        Listing { version: version(2 << 32 | 1, 3), related_clones: vec![version(4, 6 << 32 | 5)], extents }
     }
 
     #[test]

@@ -21,8 +21,8 @@ pub struct Binding {
 
 /// What a shard records for a recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
-pub struct Ledger {
-    pub roster: CsMembership,
+pub struct ShardRecords {
+    pub membership: CsMembership,
     /// The newest ones, oldest first.
     pub bindings: Vec<Binding>,
 }
@@ -50,7 +50,7 @@ pub struct HeldReplica {
 pub struct InventoryPage {
     pub replicas: Vec<HeldReplica>,
     /// Only the last page has it.
-    pub ledger: Option<Ledger>,
+    pub records: Option<ShardRecords>,
     /// The shard has never held a chunk above this id that it does not list.
     pub highest_deleted: ChunkId,
 }

@@ -1,7 +1,7 @@
 //! What the lanes of a mount share. Each reads its own clone of `/dev/fuse`, and the kernel gives a request to
 //! whichever asks first.
 //!
-//! Invariant: requests other than reads and direct overwrites under a warrant are handed on in the kernel's order. The
+//! Invariant: requests other than reads and direct overwrites under a cached lease are handed on in the kernel's order. The
 //! parts of a large write that extends a file depend on that, and so do an interrupt and the release of a killed
 //! program's file.
 

@@ -14,7 +14,7 @@ use shards::{Buf, BufMut, ConnId};
 use std::ops::Range;
 use std::sync::Arc;
 use wire::coding::{BaseMap, BlockSet, EXTENT_BLOCKS, HEADER_BLOCK};
-use wire::extents::{Extent, Listing, MAX_RELATIVES, Version};
+use wire::extents::{Extent, Listing, MAX_RELATED_CLONES, Version};
 use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Status, flags};
 
 const MAX_WAITS: u8 = 3;
@@ -201,9 +201,9 @@ pub(super) fn held(listing: &Listing) -> BlockSet {
 /// The listing of an overlay as that of the whole chunk.
 fn with_base(mut listing: Listing, layer: &Layer) -> Listing {
     listing.extents.resize((HEADER_BLOCK / EXTENT_BLOCKS) as usize, Extent::default());
-    listing.relatives.truncate(MAX_RELATIVES - 1);
-    let of_base = 1 << listing.relatives.len();
-    listing.relatives.push(Version::of_base(layer.base.id));
+    listing.related_clones.truncate(MAX_RELATED_CLONES - 1);
+    let of_base = 1 << listing.related_clones.len();
+    listing.related_clones.push(Version::of_base(layer.base.id));
     for (extent, visible) in
         listing.extents.iter_mut().zip(layer.visible.extents().chain(std::iter::repeat(0)))
     {

@@ -1,17 +1,17 @@
 //! The shard's part in a recovery of the metadata (docs/internals/recovery.md): the file `shard-NNN/ledger`, and the
 //! inventory that a recovered master asks for.
 //!
-//! The file is [`MAGIC`], the CRC-32 of the last part, 4 zero bytes, and rkyv of [`Ledger`]. Nothing but a recovery reads
+//! The file is [`MAGIC`], the CRC-32 of the last part, 4 zero bytes, and rkyv of [`ShardRecords`]. Nothing but a recovery reads
 //! it, so a shard that can't read or write it keeps serving.
 
 use crate::replication::Replication;
 use crate::store::Store;
 use shards::{Io, OpId, Timestamp};
 use std::time::Duration;
-use wire::recovery::{Binding, CsMembership, InventoryPage, Ledger};
+use wire::recovery::{Binding, CsMembership, InventoryPage, ShardRecords};
 use wire::{ChunkId, decode, encode};
 
-pub(super) const LEDGER_OP: OpId = OpId(0x04 << 56 | 0x180);
+pub(super) const RECORDS_OP: OpId = OpId(0x04 << 56 | 0x180);
 const MAGIC: [u8; 8] = *b"PSLEDGR1";
 /// 320 KiB in the file, for 1 TiB of chunks of the default size.
 const MAX_BINDINGS: usize = 16_384;
@@ -23,39 +23,39 @@ const INVENTORY_PAGE: usize = 4096;
 #[derive(Default)]
 pub(super) struct RecoveryRecords {
     path: String,
-    records: Ledger,
-    /// The ledger has changed since the last write began, or that write has failed.
+    records: ShardRecords,
+    /// The records have changed since the last write began, or that write has failed.
     is_dirty: bool,
     is_writing: bool,
     has_failed: bool,
     not_before: Timestamp,
 }
 
-fn to_bytes(ledger: &Ledger) -> Vec<u8> {
-    let body = encode!(ledger);
+fn to_bytes(records: &ShardRecords) -> Vec<u8> {
+    let body = encode!(records);
     [&MAGIC[..], &wire::crc(&body).to_le_bytes(), &[0; 4], &body].concat()
 }
 
-fn from_bytes(bytes: &[u8]) -> Option<Ledger> {
+fn from_bytes(bytes: &[u8]) -> Option<ShardRecords> {
     let (head, body) = bytes.strip_prefix(&MAGIC)?.split_at_checked(8)?;
     let is_intact = head == u64::from(wire::crc(body)).to_le_bytes();
-    is_intact.then(|| decode!(Ledger, body).ok())?
+    is_intact.then(|| decode!(ShardRecords, body).ok())?
 }
 
 impl RecoveryRecords {
     pub fn load(shard_dir: &str, io: &mut dyn Io) -> RecoveryRecords {
         let path = format!("{shard_dir}/ledger");
-        let ledger = io.get_blob(&path).ok().flatten().and_then(|bytes| from_bytes(&bytes));
-        RecoveryRecords { path, records: ledger.unwrap_or_default(), ..RecoveryRecords::default() }
+        let records = io.get_blob(&path).ok().flatten().and_then(|bytes| from_bytes(&bytes));
+        RecoveryRecords { path, records: records.unwrap_or_default(), ..RecoveryRecords::default() }
     }
 
     pub fn membership(&self) -> &CsMembership {
-        &self.records.roster
+        &self.records.membership
     }
 
     /// Adds to the membership. A recovered master may know less than this shard, so only a removal takes a server off it.
     pub fn add_membership(&mut self, told: &CsMembership) {
-        let ours = &mut self.records.roster;
+        let ours = &mut self.records.membership;
         if ours == told {
             return;
         }
@@ -90,7 +90,7 @@ impl RecoveryRecords {
             let surplus = self.records.bindings.len().saturating_sub(MAX_BINDINGS);
             self.records.bindings.drain(..surplus);
             (self.is_dirty, self.is_writing, self.not_before) = (false, true, io.now().after(WRITE_EVERY));
-            io.put_blob(&self.path, to_bytes(&self.records), LEDGER_OP);
+            io.put_blob(&self.path, to_bytes(&self.records), RECORDS_OP);
         }
     }
 
@@ -102,17 +102,17 @@ impl RecoveryRecords {
         self.is_dirty |= self.has_failed;
     }
 
-    /// All replicas of the shard at this instant, and the ledger.
+    /// All replicas of the shard at this instant, and its records.
     pub fn inventory(&self, replication: &Replication, store: &Store) -> Vec<InventoryPage> {
         let highest_deleted = store.highest_deleted();
         let page = |chunks: &[ChunkId]| InventoryPage {
             replicas: chunks.iter().filter_map(|chunk| replication.describe(*chunk, store)).collect(),
-            ledger: None,
+            records: None,
             highest_deleted,
         };
         let chunks: Vec<ChunkId> = store.chunks().collect();
         let mut pages: Vec<InventoryPage> = chunks.chunks(INVENTORY_PAGE).map(page).collect();
-        pages.push(InventoryPage { ledger: Some(self.records.clone()), ..page(&[]) });
+        pages.push(InventoryPage { records: Some(self.records.clone()), ..page(&[]) });
         pages
     }
 }
@@ -140,22 +140,22 @@ mod tests {
         file.tick(&mut io);
         file.written(io.complete_next().expect("the file is written").1.map(drop));
         let loaded = RecoveryRecords::load("shard", &mut io).records;
-        assert_eq!(loaded.roster, membership(&[1, 3, 4], &[2]));
+        assert_eq!(loaded.membership, membership(&[1, 3, 4], &[2]));
         assert_eq!((loaded.bindings.len(), loaded.bindings[0]), (MAX_BINDINGS, binding(1)));
     }
 
     #[test]
     fn the_records_have_these_bytes_and_any_damage_is_found() {
         let bindings = vec![Binding { chunk: ChunkId(5), file: FileId(6), index: 7 }];
-        let ledger = Ledger { roster: membership(&[1], &[2]), bindings };
-        let bytes = to_bytes(&ledger);
+        let records = ShardRecords { membership: membership(&[1], &[2]), bindings };
+        let bytes = to_bytes(&records);
         let golden = [
             "50534c4544475231559050e800000000",
             "01000000020000000500000000000000060000000000000007000000",
             "e4ffffff01000000e0ffffff01000000dcffffff01000000",
         ];
         assert_eq!(shards::text::hex(&bytes), golden.concat());
-        assert_eq!(from_bytes(&bytes), Some(ledger));
+        assert_eq!(from_bytes(&bytes), Some(records));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;

@@ -217,13 +217,13 @@ impl Backfill {
     }
 
     /// Follows [`Backfill::plan`]: a learner that is sent everything may find extents in these related clones.
-    pub fn plan_offer(&mut self, relatives: &[ChunkId], answers: &Preparation) {
+    pub fn plan_offer(&mut self, related_clones: &[ChunkId], answers: &Preparation) {
         if let [(to, BackfillKind::Full | BackfillKind::Overwrite)] = self.learners[..]
-            && !relatives.is_empty()
+            && !related_clones.is_empty()
             && !self.pieces.is_empty()
             && !answers.answer_of(to).state.damaged
         {
-            self.offer = Some(Box::new(Offer { to, relatives: relatives.to_vec() }));
+            self.offer = Some(Box::new(Offer { to, related_clones: related_clones.to_vec() }));
         }
     }
 

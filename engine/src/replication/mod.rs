@@ -538,11 +538,11 @@ impl Replication {
                 let cx = context!(self, store, io);
                 self.chunks.adopt_from_mds(cx, &set);
                 if let Some(primary) = self.chunks.primary_mut(set.chunk) {
-                    if let Some((chunk, epoch, relatives)) = self.early_related_clones.take()
+                    if let Some((chunk, epoch, related_clones)) = self.early_related_clones.take()
                         && chunk == set.chunk
                         && epoch == primary.set.epoch
                     {
-                        primary.relatives = relatives;
+                        primary.related_clones = related_clones;
                     }
                     primary.repeat_joined(cx);
                 }
@@ -555,11 +555,11 @@ impl Replication {
                     primary.quiesce(cx);
                 }
             }
-            CsCommand::Relatives { chunk, epoch, relatives } => {
+            CsCommand::RelatedClones { chunk, epoch, related_clones } => {
                 if let Some(primary) = self.chunks.primary_mut(chunk).filter(|p| p.set.epoch == epoch) {
-                    primary.relatives = relatives;
+                    primary.related_clones = related_clones;
                 } else {
-                    self.early_related_clones = Some((chunk, epoch, relatives));
+                    self.early_related_clones = Some((chunk, epoch, related_clones));
                 }
             }
             CsCommand::CopyShare { chunk, percent, copies } => {

@@ -79,7 +79,7 @@ pub(super) struct Primary {
     pub set: ReplicaSet,
     pub sync_state: SyncState,
     /// Chunks that the learner has, and that may share extents with this one.
-    pub relatives: Vec<ChunkId>,
+    pub related_clones: Vec<ChunkId>,
     /// Learners that were reported as complete. They are treated like members in sync.
     joined: Vec<CsId>,
     largest_lease: LeaseId,
@@ -106,7 +106,7 @@ impl Primary {
         Primary {
             set,
             sync_state,
-            relatives: Vec::new(),
+            related_clones: Vec::new(),
             joined: Vec::new(),
             largest_lease: LeaseId(0),
             is_suspecting: false,
@@ -389,7 +389,7 @@ impl Primary {
         let mut reconciliation =
             Reconciliation::new(&set.peers(cx.rules.me), &self.backfill, &tails, &allocated);
         self.backfill.plan(cx, set, preparation, &tails, &allocated, &mut reconciliation);
-        self.backfill.plan_offer(&self.relatives, preparation);
+        self.backfill.plan_offer(&self.related_clones, preparation);
         self.enter(Phase::Reconciling(reconciliation));
         self.pump(cx);
     }
@@ -564,7 +564,7 @@ impl Primary {
             cx.out.tell_mds(CsRequest::Joined { chunk: *chunk, epoch: *epoch, cs: learner.cs });
         }
         // The backfill of a related clone may follow at once, and be led by another member.
-        if !self.relatives.is_empty() || cx.store.shared_bytes() > 0 {
+        if !self.related_clones.is_empty() || cx.store.shared_bytes() > 0 {
             self.send_watermark(cx);
         }
     }
@@ -627,7 +627,7 @@ impl Primary {
         // The store runs overlapping operations in the order of submission, so a later write waits for this read.
         let count = blocks.end - blocks.start;
         match body {
-            Body::List(relatives) => cx.store.list_extents(cx.io, ticket, chunk, relatives),
+            Body::List(related_clones) => cx.store.list_extents(cx.io, ticket, chunk, related_clones),
             _ if head.has(flags::NO_DATA) => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),
             _ => cx.store.read(cx.io, ticket, self.set.handle, blocks.start * BLOCK, count * BLOCK),
         }

@@ -72,7 +72,7 @@ impl ClientRequest {
         let body = match head.kind {
             Kind::Read if head.has(flags::EXTENTS) => {
                 blocks = EVERYTHING;
-                Body::List(Listing::decode(&meta.crcs).map_err(|_| Status::BadRequest)?.relatives)
+                Body::List(Listing::decode(&meta.crcs).map_err(|_| Status::BadRequest)?.related_clones)
             }
             Kind::Read => Body::Read,
             Kind::Discard => Body::Discard,

@@ -19,13 +19,13 @@ use shards::{Buf, ConnId};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::extents::{Listing, MAX_RELATIVES, Version};
+use wire::extents::{Listing, MAX_RELATED_CLONES, Version};
 use wire::{ChunkId, DataMeta, Frame, Head, Kind, Sequence, Status, flags};
 
 /// An offer that is yet to be made.
 pub(super) struct Offer {
     pub to: SocketAddr,
-    pub relatives: Vec<ChunkId>,
+    pub related_clones: Vec<ChunkId>,
 }
 
 impl Offer {
@@ -41,9 +41,9 @@ impl Offer {
             failed: None,
         });
         let version = |chunk| Version { chunk, sequence: Sequence(0) };
-        let relatives = self.relatives.into_iter().take(MAX_RELATIVES).map(version).collect();
+        let related_clones = self.related_clones.into_iter().take(MAX_RELATED_CLONES).map(version).collect();
         let ticket = flights.ticket(cx.out, set.chunk, PrimaryStep::ListExtents { sequence });
-        cx.store.list_extents(cx.io, ticket, set.chunk, relatives);
+        cx.store.list_extents(cx.io, ticket, set.chunk, related_clones);
     }
 }
 
@@ -75,7 +75,8 @@ pub(super) fn on_offer(cx: &mut Context, conn: ConnId, head: Head, meta: &DataMe
     };
     let is_sound =
         |related: &Version| !cx.verify.is_damaged(related.chunk) && !cx.verify.is_damaged(head.chunk);
-    let sound = offer.relatives.iter().rev().fold(0, |mask, related| mask << 1 | u8::from(is_sound(related)));
+    let sound =
+        offer.related_clones.iter().rev().fold(0, |mask, related| mask << 1 | u8::from(is_sound(related)));
     offer.extents.iter_mut().for_each(|extent| extent.same_as &= sound);
     if !offer.shares_any() {
         return answer(cx, conn, head, Ok(Done::Extents(Box::new(offer))));

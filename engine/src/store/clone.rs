@@ -40,7 +40,9 @@ impl Cloning {
     pub fn chunks(&self) -> Vec<ChunkId> {
         match &self.work {
             Work::Clone(to, _) => vec![self.chunk, *to],
-            Work::Share(_, offer) => offer.relatives.iter().map(|of| of.chunk).chain([self.chunk]).collect(),
+            Work::Share(_, offer) => {
+                offer.related_clones.iter().map(|of| of.chunk).chain([self.chunk]).collect()
+            }
             Work::Failed(_) => Vec::new(),
         }
     }

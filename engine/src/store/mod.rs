@@ -467,9 +467,9 @@ impl Store {
         io: &mut dyn Io,
         ticket: Ticket,
         chunk: ChunkId,
-        relatives: Vec<Version>,
+        related_clones: Vec<Version>,
     ) {
-        self.submit(io, Request::List(ticket, chunk, relatives));
+        self.submit(io, Request::List(ticket, chunk, related_clones));
     }
 
     /// Gives a chunk the extents that another server's listing marks as shared, where the related clone here has the same
@@ -1103,7 +1103,7 @@ impl Store {
             }
         }
         let (id, Lock { blocks, .. }) = request.lock();
-        if let Some(others) = request.relatives() {
+        if let Some(others) = request.related_clones() {
             return match &related_clones::missing_pages(&mut self.chunks, id, others)[..] {
                 [] => self.dispatch(io, request),
                 missing => _ = self.suspended.wait_for_related_clones(parts!(self, io), request, missing),

@@ -60,8 +60,8 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) 
         Request::NoOp(..) | Request::Sums(..) => false,
         // The shares are not counted yet.
         Request::List(..) | Request::Share(..) => {
-            let mut relatives = request.relatives().into_iter().flatten();
-            is_clone || is_original || relatives.any(|related| chunks.pending.contains(related.chunk))
+            let mut related_clones = request.related_clones().into_iter().flatten();
+            is_clone || is_original || related_clones.any(|related| chunks.pending.contains(related.chunk))
         }
         Request::Write(_, op) if is_clone => {
             !fits_journal(op, parts.disk)

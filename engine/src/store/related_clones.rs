@@ -26,9 +26,9 @@ const _: () = assert!(MAX_EXTENTS == (MAX_PAGES * PAGE_EXTENTS) as usize);
 type Crcs = [BlockCrc; EXTENT_BLOCKS as usize];
 
 /// The map pages of a chunk and its related clones that must be read.
-pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, relatives: &[Version]) -> Vec<PageId> {
+pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, related_clones: &[Version]) -> Vec<PageId> {
     let mut missing = Vec::new();
-    for id in relatives.iter().map(|related| related.chunk).chain([chunk]) {
+    for id in related_clones.iter().map(|related| related.chunk).chain([chunk]) {
         let pages = chunks.get_mut(id).map_or(0, |chunk| chunk.missing_pages(&(0..super::MAX_BLOCKS)));
         missing.extend(bits(pages).map(|number| (id, number)));
     }
@@ -72,10 +72,10 @@ fn committed(chunk: &Chunk, nth: u32) -> Option<(Place, Crcs)> {
 }
 
 /// Lists the extents of a chunk, and marks those that it shares with the related clones.
-pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> Listing {
+pub(super) fn list(parts: &Parts, id: ChunkId, mut related_clones: Vec<Version>) -> Listing {
     let chunk = &parts.chunks[id];
     let others: Vec<Option<&Chunk>> =
-        relatives.iter().map(|related| parts.chunks.get(related.chunk)).collect();
+        related_clones.iter().map(|related| parts.chunks.get(related.chunk)).collect();
     let describe = |nth: u32| {
         let Some(crcs) = crcs_of(chunk, nth) else { return Extent { blocks: u16::MAX, ..Extent::default() } };
         let blocks = crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE));
@@ -98,11 +98,11 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
     }
     // A client learns nothing of a chunk that is no related clone.
     let shared_with = extents.iter().fold(0, |mask, extent| mask | extent.same_as);
-    for (n, (related, other)) in relatives.iter_mut().zip(others).enumerate() {
+    for (n, (related, other)) in related_clones.iter_mut().zip(others).enumerate() {
         related.sequence =
             other.filter(|_| shared_with >> n & 1 == 1).map_or(Sequence(0), |o| o.info.committed);
     }
-    Listing { version: Version { chunk: id, sequence: chunk.info.last_sequence }, relatives, extents }
+    Listing { version: Version { chunk: id, sequence: chunk.info.last_sequence }, related_clones, extents }
 }
 
 /// An extent of a related clone that has provably the contents which the offer means, and that may be shared in a checkpoint
@@ -135,8 +135,9 @@ pub(super) fn take(
     let mut taken = Vec::new();
     for (nth, offered) in (0..).zip(&mut offer.extents) {
         let (marked, number) = (std::mem::take(&mut offered.same_as), nth / PAGE_EXTENTS);
-        let share_from =
-            |n: u32| Some((n, shareable(parts, *offer.relatives.get(n as usize)?, nth, offered, scope)?));
+        let share_from = |n: u32| {
+            Some((n, shareable(parts, *offer.related_clones.get(n as usize)?, nth, offered, scope)?))
+        };
         let found =
             bits(marked.into()).find_map(share_from).filter(|_| !parts.chunks[id].is_on_disk_only(number));
         let Some((n, (place, crcs))) = found else { continue };

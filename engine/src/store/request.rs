@@ -113,10 +113,10 @@ impl Request {
     }
 
     /// The other chunks whose map pages the request looks at. Such a request does without a page that is unreadable.
-    pub fn relatives(&self) -> Option<&[Version]> {
+    pub fn related_clones(&self) -> Option<&[Version]> {
         match self {
-            Request::List(_, _, relatives) => Some(relatives),
-            Request::Share(.., offer) => Some(&offer.relatives),
+            Request::List(_, _, related_clones) => Some(related_clones),
+            Request::Share(.., offer) => Some(&offer.related_clones),
             _ => None,
         }
     }
@@ -227,7 +227,7 @@ impl Suspended {
         entry.pages_left -= 1;
         let mut give_up = None;
         match failed {
-            Some(_) if entry.request.relatives().is_some() => {}
+            Some(_) if entry.request.related_clones().is_some() => {}
             Some(error) if !entry.is_for_original && entry.request.drops_page(number) => {
                 give_up = Some(error)
             }

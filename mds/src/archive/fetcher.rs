@@ -237,8 +237,8 @@ impl Fetcher {
         if !self.is_reading && !self.answered.contains(&cs) {
             self.note_answer(cs, io.now());
             match reply {
-                ArchiveReply::Slots { slots, roster } => {
-                    self.add_membership(roster.unwrap_or_default());
+                ArchiveReply::Slots { slots, membership } => {
+                    self.add_membership(membership.unwrap_or_default());
                     let heads =
                         (0..).zip(slots).take(SLOTS).filter_map(|(slot, it)| Some((slot, *it.head()?)));
                     self.candidates.extend(heads.map(|(slot, head)| Candidate { cs, slot, head }));

@@ -55,7 +55,7 @@ impl Server {
         }
         ArchiveReply::Slots {
             slots: self.slots.iter().map(|(contents, _)| *contents).collect(),
-            roster: None,
+            membership: None,
         }
     }
 

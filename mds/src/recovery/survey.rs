@@ -103,11 +103,11 @@ impl Survey {
             }
             self.replicas.insert((held.chunk, cs), held);
         }
-        let Some(ledger) = page.ledger else { return };
-        self.has_membership |= !ledger.roster.servers.is_empty();
-        self.named.extend(ledger.roster.servers);
-        self.removed.extend(ledger.roster.removed);
-        for binding in ledger.bindings {
+        let Some(records) = page.records else { return };
+        self.has_membership |= !records.membership.servers.is_empty();
+        self.named.extend(records.membership.servers);
+        self.removed.extend(records.membership.removed);
+        for binding in records.bindings {
             let newest = self.bindings.entry((binding.file, binding.index)).or_default();
             *newest = binding.chunk.max(*newest);
             let place = self.places.entry(binding.chunk).or_insert((binding.file, binding.index));

@@ -13,7 +13,7 @@ use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::ChunkReport;
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
-use wire::recovery::{Binding, CsMembership, HeldReplica, InventoryPage, Ledger, change};
+use wire::recovery::{Binding, CsMembership, HeldReplica, InventoryPage, ShardRecords, change};
 use wire::{
     ChunkId, ClientId, ClusterId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, ROOT, Role, Sequence,
     ShardIndex,
@@ -168,11 +168,11 @@ struct Master {
 
 impl Master {
     fn hear(&mut self, cs: u32, replicas: Vec<HeldReplica>, servers: &[u32], bindings: Vec<Binding>) {
-        let roster =
+        let membership =
             CsMembership { servers: servers.iter().copied().map(CsId).collect(), removed: Vec::new() };
         let page = InventoryPage {
             replicas,
-            ledger: Some(Ledger { roster, bindings }),
+            records: Some(ShardRecords { membership, bindings }),
             highest_deleted: ChunkId(9),
         };
         self.survey.take_page(CsId(cs), ShardIndex(0), page, self.now);

@@ -44,7 +44,7 @@ pub(super) struct Site {
     pub was_taken: bool,
     lanes: usize,
     hands_over: bool,
-    ledgers: [Option<Arc<TakeoverLog>>; 2],
+    takeover_logs: [Option<Arc<TakeoverLog>>; 2],
 }
 
 impl Site {
@@ -52,7 +52,7 @@ impl Site {
         let mut stage = Stage::with_one_chunk(seed)?;
         stage.close(LeaseMode::Write)?;
         let snapshot = created(stage.cluster.ask(creation(stage.file, 1))?)?.root;
-        let (rng, lanes, ledgers) = (Rng::new(seed), 1 + seed as usize % 2 * 2, [None, None]);
+        let (rng, lanes, takeover_logs) = (Rng::new(seed), 1 + seed as usize % 2 * 2, [None, None]);
         let mut site = Site {
             stage,
             rng,
@@ -62,7 +62,7 @@ impl Site {
             was_taken: false,
             lanes,
             hands_over,
-            ledgers,
+            takeover_logs,
         };
         (0..2).try_for_each(|host| site.reboot(host))?;
         Ok(site)
@@ -75,18 +75,19 @@ impl Site {
     /// Starts a client with a new session.
     pub fn reboot(&mut self, host: usize) -> Result<(), String> {
         self.crash(host);
-        self.ledgers[host] = Some(Arc::new(TakeoverLog::new().map_err(|e| e.to_string())?));
+        self.takeover_logs[host] = Some(Arc::new(TakeoverLog::new().map_err(|e| e.to_string())?));
         self.start(host);
         self.must(host, "connect", |done| Call::Ready { done }).map(drop)
     }
 
     fn start(&mut self, host: usize) {
-        let (cluster, ledger) = (&mut self.stage.cluster, self.ledgers[host].clone().expect("it has booted"));
+        let (cluster, takeover_log) =
+            (&mut self.stage.cluster, self.takeover_logs[host].clone().expect("it has booted"));
         let core = cluster.client(&format!("client{}", host + 1), cluster.client_key(host));
         let core = core
             .with_open_wait(Duration::from_secs(2))
             .with_handover(self.hands_over)
-            .with_takeover_log(ledger);
+            .with_takeover_log(takeover_log);
         match self.lanes {
             1 => cluster.world.start(cluster.clients[host], core),
             lanes => cluster.world.start(cluster.clients[host], LanedClient::new(core, lanes)),
@@ -250,7 +251,9 @@ impl Site {
         let (file, yields) = (self.stage.file, Yields::WhenUnused);
         let opened =
             self.must(host, "open", |done| Call::Handover(HandoverCall::Open { file, yields, done }))?;
-        self.ledgers[host].iter().for_each(|ledger| ledger.opened(1, file, LeaseMode::Write, 1));
+        self.takeover_logs[host]
+            .iter()
+            .for_each(|takeover_log| takeover_log.opened(1, file, LeaseMode::Write, 1));
         Ok(Guest { host, knows: self.changes, handle: opened.handle })
     }
 
@@ -267,7 +270,7 @@ impl Site {
         self.must(guest.host, "unlock", |done| Call::Locks(LockCall::Unlock { file, which, done }))
     }
 
-    /// The machine ends. Its mount is made anew, so that the ledger has no handle.
+    /// The machine ends. Its mount is made anew, so that the takeover log has no handle.
     fn quit(&mut self, guest: &Guest) -> Result<(), String> {
         self.close(guest.host)?;
         self.stage.wait_ms(100)?;

@@ -143,12 +143,15 @@ impl Servers {
             self.servers[host].keeper.end_task(report);
             self.site.stage.wait_ms(if report == Report::Failed { 200 } else { 0 })?;
         }
-        Err(format!("a guest with the standing {:?} gets no verdict", self.servers[host].keeper.ownership()))
+        Err(format!(
+            "a guest with the ownership state {:?} gets no verdict",
+            self.servers[host].keeper.ownership()
+        ))
     }
 
-    fn comes(&mut self, host: usize, standing: OwnershipState) -> Result<(), String> {
+    fn comes(&mut self, host: usize, ownership: OwnershipState) -> Result<(), String> {
         let activity = if self.tells_activity { Activity::Waits } else { Activity::Unknown };
-        self.tell(host, |keeper| keeper.guest_came(standing, activity))
+        self.tell(host, |keeper| keeper.guest_came(ownership, activity))
     }
 
     /// Returns the guest if its requests may run.
@@ -162,8 +165,8 @@ impl Servers {
 
     /// The guest's queues stop. Returns what its memory then carries.
     fn stops(&mut self, host: usize, activity: Activity) -> Result<Option<ResumeToken>, String> {
-        let stamp = self.servers[host].keeper.resume_token();
-        self.acts(host, 0, activity).map(|_| stamp)
+        let token = self.servers[host].keeper.resume_token();
+        self.acts(host, 0, activity).map(|_| token)
     }
 
     fn resumes(&mut self, guest: Guest) -> Result<Option<Guest>, String> {
@@ -177,17 +180,17 @@ impl Servers {
         &mut self,
         host: usize,
         knows: u64,
-        stamp: Option<ResumeToken>,
+        token: Option<ResumeToken>,
     ) -> Result<Option<Guest>, String> {
         if self.tells_activity {
-            self.tell(host, |keeper| keeper.guest_arrives(stamp))?;
+            self.tell(host, |keeper| keeper.guest_arrives(token))?;
         }
         self.acts(host, knows, RUNS)
     }
 
     /// Before the saved guest is restored, it may go on itself, another guest may boot, or an administrator meddle.
     fn is_saved(&mut self, guest: Guest) -> Result<Option<Guest>, String> {
-        let stamp = self.stops(guest.host, Activity::Waits)?;
+        let token = self.stops(guest.host, Activity::Waits)?;
         let later = match self.site.rng.below(4) {
             0 => self.resumes(guest)?,
             1 => Some(self.boot(1 - guest.host)?),
@@ -203,7 +206,7 @@ impl Servers {
         }
         let host = self.site.rng.below(2) as usize;
         self.comes(host, OwnershipState::New)?;
-        self.arrives(host, guest.knows, stamp)
+        self.arrives(host, guest.knows, token)
     }
 
     fn boot(&mut self, host: usize) -> Result<Guest, String> {
@@ -216,7 +219,7 @@ impl Servers {
             .ok_or("a new guest is fenced")?)
     }
 
-    /// The next server knows the guest's standing, and nothing else.
+    /// The next server knows the guest's ownership state, and nothing else.
     fn replace_server(&mut self, host: usize, is_late: bool) -> Result<(), String> {
         if self.site.rng.one_in(2) {
             self.tell(host, Keeper::server_stops)?;
@@ -249,9 +252,9 @@ impl Servers {
         if self.site.rng.one_in(4) {
             self.replace_server(source.host, false)?;
         }
-        let stamp = self.stops(source.host, Activity::Migrates { has_run: true })?;
+        let token = self.stops(source.host, Activity::Migrates { has_run: true })?;
         // A guest that arrives without it must get its disk too.
-        let stamp = stamp.filter(|_| !self.site.rng.one_in(4));
+        let token = token.filter(|_| !self.site.rng.one_in(4));
         self.site.is_protected("migrates")?;
         match self.site.rng.below(3) {
             0 => {
@@ -262,12 +265,12 @@ impl Servers {
                 self.tell(source.host, Keeper::guest_ended)?;
                 self.site.is_protected("has migrated, and is idle")?;
                 self.tell(host, Keeper::tick)?;
-                return self.arrives(host, source.knows, stamp);
+                return self.arrives(host, source.knows, token);
             }
             _ => {}
         }
         let mut target =
-            self.arrives(host, source.knows, stamp)?.ok_or("the target does not get the disk")?;
+            self.arrives(host, source.knows, token)?.ok_or("the target does not get the disk")?;
         self.site.works(&mut target)?;
         // The source is resumed by mistake.
         if let Some(mut source) = self.resumes(source)? {

@@ -97,7 +97,7 @@ pub fn backfill_is_reported_late(seed: u64) -> Result<(), String> {
     let mut stage = Stage::with_one_chunk(seed)?;
     let (name, value) = ("replicas".to_string(), "3:1".to_string());
     stage.cluster.ask(MdsRequest::SetPolicy { file: ROOT, name, value, recursive: true })?;
-    let [primary, heir, learner] = stage.replicas()?;
+    let [primary, successor, learner] = stage.replicas()?;
     let metadata_servers = || (0..3).map(Mds);
     stage.cluster.crash(Cs(learner), CrashKind::Process);
     stage.write(0..BLOCKS, 2)?;
@@ -115,7 +115,7 @@ pub fn backfill_is_reported_late(seed: u64) -> Result<(), String> {
     await_backfill(&mut stage)?;
     stage.cluster.world.heal_all();
     // The blocks that are on their way never arrive.
-    stage.cut(Cs(heir), [Cs(learner)]);
+    stage.cut(Cs(successor), [Cs(learner)]);
     stage.wait_ms(500)?;
     stage.cluster.crash(Cs(learner), CrashKind::Power);
     stage.cluster.world.set_weather(ip, Weather::default());

@@ -52,7 +52,7 @@ mod rebuild_order;
 mod rebuild_share;
 mod rebuild_time;
 mod redundancy;
-mod relatives;
+mod related_clones;
 mod rooms;
 mod salvage;
 pub mod scenarios;

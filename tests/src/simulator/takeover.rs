@@ -1,4 +1,4 @@
-//! Scenarios in which a client's process dies, and a new one adopts its session from the ledger.
+//! Scenarios in which a client's process dies, and a new one adopts its session from the takeover log.
 
 use super::lanes::LanedClient;
 use super::plan::Place::{Client, Cs, Mds};
@@ -12,21 +12,21 @@ use std::sync::Arc;
 use wire::mds_api::{FileKind, LeaseMode, MdsRequest};
 use wire::{BLOCK_BYTES, ClientId, FileId, ROOT};
 
-/// The first client, whose processes keep one ledger.
+/// The first client, whose processes keep one takeover log.
 struct Mount {
     stage: Stage,
-    ledger: Arc<TakeoverLog>,
+    takeover_log: Arc<TakeoverLog>,
 }
 
 impl Mount {
     /// It has the stage's file open, under handle 1.
     fn new(seed: u64, lanes: usize, mode: LeaseMode) -> Result<Mount, String> {
-        let ledger = Arc::new(TakeoverLog::new().map_err(|e| e.to_string())?);
-        let mut mount = Mount { stage: Stage::with_one_chunk(seed)?, ledger };
+        let takeover_log = Arc::new(TakeoverLog::new().map_err(|e| e.to_string())?);
+        let mut mount = Mount { stage: Stage::with_one_chunk(seed)?, takeover_log };
         mount.crash();
         mount.start(lanes);
         mount.stage.hand_to_client(mode)?;
-        mount.ledger.opened(1, mount.stage.file, mode, 1);
+        mount.takeover_log.opened(1, mount.stage.file, mode, 1);
         Ok(mount)
     }
 
@@ -36,7 +36,8 @@ impl Mount {
 
     fn start(&mut self, lanes: usize) {
         let cluster = &mut self.stage.cluster;
-        let core = cluster.client("client1", cluster.client_key(0)).with_takeover_log(self.ledger.clone());
+        let core =
+            cluster.client("client1", cluster.client_key(0)).with_takeover_log(self.takeover_log.clone());
         match lanes {
             1 => cluster.world.start(cluster.clients[0], core),
             _ => cluster.world.start(cluster.clients[0], LanedClient::new(core, lanes)),

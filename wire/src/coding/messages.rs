@@ -237,7 +237,7 @@ pub enum CodingReply {
 
     Cost(SpaceCost),
     /// The sum of the chunks' epochs, which grows with each change of a base. `None`: a chunk is on its way to the base of
-    /// its relatives, so ask again.
+    /// its related clones, so ask again.
     AtRest(Option<u64>),
 }
 

@@ -115,7 +115,7 @@ fn all_samples() -> Vec<Sample> {
 }
 
 /// The samples of all releases, and their CRC.
-const RELEASED: (&str, u32) = ("golden-released.txt", 0x54aa_38dc);
+const RELEASED: (&str, u32) = ("golden-released.txt", 0xfa2c_62c0);
 /// New samples go here.
 const UNRELEASED: &str = "golden-unreleased.txt";
 

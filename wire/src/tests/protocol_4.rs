@@ -55,9 +55,9 @@ filled_structs! {
     HealthCondition { code, severity, cause, remedy }
     CsMembership { servers, removed }
     Binding { chunk, file, index }
-    Ledger { roster, bindings }
+    ShardRecords { membership, bindings }
     HeldReplica { chunk, epoch, set, last_sequence, version, watermark, largest_lease, is_emptied }
-    InventoryPage { replicas, ledger, highest_deleted }
+    InventoryPage { replicas, records, highest_deleted }
     BackupPiece { bytes, index, term, level, time_ms }
     ChangedFile { file, path, changes }
     RecoveryStat { copy_time_ms, is_serving, missing, waiting_chunks, unknown_chunks, files, next }

@@ -9,7 +9,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(super::snapshots::samples());
     all.extend(super::locks::samples());
     all.extend(super::trash::samples());
-    all.extend(variants!(CsCommand: Relatives { chunk, epoch, relatives }));
+    all.extend(variants!(CsCommand: RelatedClones { chunk, epoch, related_clones }));
     all.extend(super::posix::samples());
     all.extend(super::takeover::samples());
     all.extend(super::mirrors::samples());

@@ -90,7 +90,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MdsReply: ArchiveStat(_)),
         variants!(ArchiveCommand: List, ListWithMembership, Write { slot, offset, bytes, head }, Clear { slot }),
         variants!(ArchiveCommand: Read { slot, offset, length }),
-        variants!(ArchiveReply: Slots { slots, roster }, Data(_), Failed { status, detail }),
+        variants!(ArchiveReply: Slots { slots, membership }, Data(_), Failed { status, detail }),
         variants!(SlotContents: Empty, Partial, Complete(_)),
         variants!(CsCommand: ListLost { chunk, epoch, known }),
         variants!(CsRequest: StillLost { chunk, epoch, lost }),

@@ -30,7 +30,7 @@ impl Bench {
         let Store { disk, chunks, space, pages, .. } = &mut self.store;
         let parts = Parts { io: &mut self.io, disk, chunks, space, pages };
         let mut offer = super::super::related_clones::list(&parts, ChunkId(source), Vec::new());
-        offer.relatives = vec![version(source, parts.chunks[ChunkId(source)].info.committed.0)];
+        offer.related_clones = vec![version(source, parts.chunks[ChunkId(source)].info.committed.0)];
         offer.extents.iter_mut().for_each(|extent| extent.same_as = u8::from(extent.blocks != 0));
         offer
     }
@@ -71,13 +71,13 @@ fn only_an_extent_in_the_same_place_counts_as_the_same() {
     b.put(2, PAGE_BLOCKS + 2, &[5], 5);
     for life in 0..3 {
         let listing = b.list(2, 1);
-        assert_eq!((marked(&listing), &listing.relatives[..]), (vec![3], &[version(1, 1)][..]));
+        assert_eq!((marked(&listing), &listing.related_clones[..]), (vec![3], &[version(1, 1)][..]));
         assert_eq!((listing.version, listing.data_bytes()), (version(2, 5), 64 * 4096));
         assert_eq!((listing.extents[2].blocks, listing.extents[32].blocks), (!2, 4));
         assert_eq!(listing.exclusive_bytes(), 3 * EXTENT_BYTES);
         b = b.crash(life);
     }
-    assert_eq!(b.list(2, 9).relatives, [version(9, 0)], "it is not here");
+    assert_eq!(b.list(2, 9).related_clones, [version(9, 0)], "it is not here");
 }
 
 #[test]
@@ -113,12 +113,12 @@ fn nothing_is_taken_without_proof() {
         marked(&b.listing_of(ticket))
     };
     assert_eq!(
-        taken(&|_, offer| offer.relatives[0].sequence = Sequence(2)),
+        taken(&|_, offer| offer.related_clones[0].sequence = Sequence(2)),
         [0; 0],
         "the extent source is behind"
     );
     assert_eq!(taken(&|b, _| b.store.note_committed(ChunkId(1), Sequence(2))), [0; 0], "it is ahead");
-    assert_eq!(taken(&|_, offer| offer.relatives[0].chunk = ChunkId(9)), [0; 0], "it is not here");
+    assert_eq!(taken(&|_, offer| offer.related_clones[0].chunk = ChunkId(9)), [0; 0], "it is not here");
     assert_eq!(taken(&|_, offer| offer.extents[1].digest ^= 1), [0, 2, 3], "it has other checksums");
     assert_eq!(taken(&|b, _| b.put(1, 32, &[1; 16], 2)), [0, 1, 3], "its tail has another write");
 }

@@ -132,11 +132,12 @@ pub fn send_repair(
     let pair = view.primary().zip(view.with_role(Role::Learner).next());
     let extent_sources =
         pair.map(|(primary, learner)| queries::extent_sources(cx.state, view.chunk, primary, learner));
-    let relatives = extent_sources
-        .filter(|extent_sources| !extent_sources.is_empty())
-        .map(|relatives| CsCommand::Relatives { chunk: view.chunk, epoch: view.epoch, relatives });
+    let related_clones =
+        extent_sources.filter(|extent_sources| !extent_sources.is_empty()).map(|related_clones| {
+            CsCommand::RelatedClones { chunk: view.chunk, epoch: view.epoch, related_clones }
+        });
     // The related clones go first, because the copy may begin at once.
-    for command in relatives.iter().chain([&set]) {
+    for command in related_clones.iter().chain([&set]) {
         cx.command_cs(conn, command);
     }
     super::risk::tell_primary(view, repair, conn, cx);

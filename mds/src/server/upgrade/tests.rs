@@ -304,7 +304,7 @@ fn a_recovery_that_was_open_at_a_migration_goes_on() {
     assert!(matches!(reply, CsReply::Registered { .. }), "{reply:?}");
     let page = InventoryPage {
         replicas: Vec::new(),
-        ledger: Some(Default::default()),
+        records: Some(Default::default()),
         highest_deleted: wire::ChunkId(0),
     };
     q.send(shard, Kind::CsRequest, &encode!(&CsRequest::Inventory(Box::new(page))));

@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(told["findings"][0]["verdict"], "error");
         assert_eq!(told["conditions"][0]["code"], "QUORUM_AT_RISK");
         assert!(!told["findings"][0]["todo"].as_str().unwrap().is_empty());
-        model.on_news(admin::sample::polled(Err(admin::sample::error("nobody")), Vec::new()), later(now, 9));
+        model.on_poll(admin::sample::polled(Err(admin::sample::error("nobody")), Vec::new()), later(now, 9));
         let told = status(&model, later(now, 9));
         assert_eq!(
             (&told["current"], &told["trouble"], &told["fs"]),
@@ -242,7 +242,7 @@ mod tests {
         let coding = Some(wire::coding::CodingStat { coded: 2, saved_bytes: 7, ..Default::default() });
         let polled = admin::sample::polled(Ok(admin::sample::cluster(3)), Vec::new());
         let cost = Some(wire::coding::SpaceCost { data_bytes: 2, raw_bytes: 3, available_bytes: 4 });
-        model.on_news(admin::poll::PolledState { coding, cost, ..polled }, now);
+        model.on_poll(admin::poll::PolledState { coding, cost, ..polled }, now);
         assert_eq!(status(&model, now)["cost"]["raw_bytes"], 3);
         assert_eq!(status(&model, now)["coding"]["saved_bytes"], 7);
     }
@@ -251,7 +251,7 @@ mod tests {
     fn without_any_figures_the_status_says_why() {
         let now = Moment::now();
         let mut model = Model::new("pcs1", std::time::Duration::from_secs(1), now);
-        model.on_news(admin::sample::polled(Err(admin::sample::error("nobody")), Vec::new()), now);
+        model.on_poll(admin::sample::polled(Err(admin::sample::error("nobody")), Vec::new()), now);
         let told = status(&model, now);
         assert_eq!(
             (&told["age_ms"], &told["trouble"], told.get("fs")),
@@ -269,7 +269,7 @@ mod tests {
         assert_eq!((numbers.len(), &all["read_bytes_per_s"][4]), (5, &json!(3 << 20)));
         assert_eq!(samples(&model, numbers[3].as_u64().unwrap())["number"], json!([numbers[4]]));
         let polled = vec![event(100, Severity::Err), event(101, Severity::Warn), event(102, Severity::Info)];
-        model.on_news(admin::sample::polled(Err(admin::Error::NotConnected), polled), now);
+        model.on_poll(admin::sample::polled(Err(admin::Error::NotConnected), polled), now);
         let told = events(&model, 2, Severity::Info);
         assert_eq!((&told["events"][0]["number"], &told["more"]), (&json!(102), &json!(true)));
         let told = events(&model, 9, Severity::Warn);

@@ -85,7 +85,7 @@ pub fn start(
         loop {
             let polled = watch.poll();
             let is_needed = polled.stat.is_ok() && watching.model().shows_servers();
-            watching.model().on_news(polled, Moment::now());
+            watching.model().on_poll(polled, Moment::now());
             let replica_writes = if is_needed { watch.replica_writes() } else { Default::default() };
             watching.model().replica_writes = replica_writes;
             std::thread::sleep(refresh);

@@ -89,7 +89,7 @@ impl Model {
         }
     }
 
-    pub fn on_news(&mut self, polled: PolledState, now: Moment) {
+    pub fn on_poll(&mut self, polled: PolledState, now: Moment) {
         self.events.extend(polled.events);
         let many = self.events.len().saturating_sub(MOST_EVENTS);
         self.events.drain(..many);
@@ -173,7 +173,7 @@ pub mod tests {
         let mut model = Model::new("pcs1", Duration::from_secs(1), began);
         for second in 0..seconds {
             let events = vec![event(second, Severity::Info)];
-            model.on_news(admin::sample::polled(Ok(cluster(servers)), events), later(began, second));
+            model.on_poll(admin::sample::polled(Ok(cluster(servers)), events), later(began, second));
         }
         (model, later(began, seconds - 1))
     }
@@ -192,19 +192,19 @@ pub mod tests {
     fn the_curves_begin_anew_when_the_clock_is_set_back() {
         let (mut model, now) = watched(3, 9);
         let earlier = Moment { unix_ms: now.unix_ms - 3_600_000, ..now };
-        model.on_news(admin::sample::polled(Ok(cluster(3)), Vec::new()), earlier);
+        model.on_poll(admin::sample::polled(Ok(cluster(3)), Vec::new()), earlier);
         assert_eq!(model.samples.len(), 1);
     }
 
     #[test]
     fn silence_keeps_the_last_figures_and_is_noticed_after_a_while() {
         let (mut model, now) = watched(3, 2);
-        model.on_news(admin::sample::polled(Err(admin::sample::error("nobody")), Vec::new()), later(now, 1));
+        model.on_poll(admin::sample::polled(Err(admin::sample::error("nobody")), Vec::new()), later(now, 1));
         assert!(model.is_current(later(now, 1)), "an election is no reason for alarm");
         assert!(!model.is_current(later(now, 5)));
         assert!(model.stat.is_some() && model.trouble.as_deref() == Some("nobody"));
         assert_eq!(model.age(later(now, 5)), Some(Duration::from_secs(5)));
-        model.on_news(admin::sample::polled(Ok(cluster(3)), Vec::new()), later(now, 6));
+        model.on_poll(admin::sample::polled(Ok(cluster(3)), Vec::new()), later(now, 6));
         assert!(model.is_current(later(now, 6)) && model.trouble.is_none());
     }
 

@@ -74,7 +74,7 @@ fn show(
     let mut changed = true;
     while !model.over {
         while let Ok(polled) = polled.try_recv() {
-            model.on_news(polled);
+            model.on_poll(polled);
             changed = true;
         }
         while let Ok(listing) = volumes.try_recv() {

@@ -123,7 +123,7 @@ impl Model {
         Ok(model)
     }
 
-    pub fn on_news(&mut self, polled: PolledState) {
+    pub fn on_poll(&mut self, polled: PolledState) {
         self.events.extend(polled.events);
         let many = self.events.len().saturating_sub(MOST_EVENTS);
         self.events.drain(..many);

@@ -19,7 +19,7 @@ fn model(servers: u32) -> Model {
         event(1, Severity::Info, "The cluster is healthy with 3 active CS"),
         event(2, Severity::Warn, "The cluster is degraded"),
     ];
-    model.on_news(crate::sample::polled(Ok(cluster(servers)), events));
+    model.on_poll(crate::sample::polled(Ok(cluster(servers)), events));
     model
 }
 
@@ -142,13 +142,13 @@ fn keys_change_what_is_shown() {
 fn silence_of_the_metadata_servers_is_said_and_the_last_picture_stays() {
     let mut m = Model::new(Conf::default()).expect("a model");
     assert!(has(&picture(&m, 80, 24), "Connecting"));
-    m.on_news(crate::sample::polled(Err(admin::sample::error("no metadata server answers")), Vec::new()));
+    m.on_poll(crate::sample::polled(Err(admin::sample::error("no metadata server answers")), Vec::new()));
     assert!(has(&picture(&m, 80, 24), "no metadata server answers"));
     let mut m = model(3);
-    m.on_news(crate::sample::polled(Err(admin::sample::error("no metadata server\nanswers")), Vec::new()));
+    m.on_poll(crate::sample::polled(Err(admin::sample::error("no metadata server\nanswers")), Vec::new()));
     let lines = picture(&m, 80, 24);
     assert!(has(&lines, "NOT CURRENT: no metadata server answers") && has(&lines, "Cluster 'pcs1'"));
-    m.on_news(crate::sample::polled(Ok(cluster(3)), Vec::new()));
+    m.on_poll(crate::sample::polled(Ok(cluster(3)), Vec::new()));
     assert!(!has(&picture(&m, 80, 24), "NOT CURRENT"));
 }
 
@@ -157,7 +157,7 @@ fn servers_in_trouble_have_a_colour() {
     let mut stat = cluster(3);
     stat.cs[1].status = CsStatus::Offline;
     let mut m = model(3);
-    m.on_news(crate::sample::polled(Ok(stat), Vec::new()));
+    m.on_poll(crate::sample::polled(Ok(stat), Vec::new()));
     m.on_key(KeyCode::Char('c'));
     let mut terminal = Terminal::new(TestBackend::new(80, 24)).expect("a terminal");
     terminal.draw(|frame| screen::draw(frame, &m)).expect("draws");
@@ -190,7 +190,7 @@ fn no_number_is_cut_at_any_width() {
     (stat.cs[0].io_latency.mean_us, stat.cs[0].io_latency.max_us) = (23_500, 319_400);
     stat.cs[0].replicas = 1_234_567_890;
     let mut m = model(1);
-    m.on_news(crate::sample::polled(Ok(stat), Vec::new()));
+    m.on_poll(crate::sample::polled(Ok(stat), Vec::new()));
     for keys in ["m", "t", "x", "c", "i", "i", "i"] {
         keys.chars().for_each(|key| m.on_key(KeyCode::Char(key)));
         let words = |width| {
@@ -213,7 +213,7 @@ fn names_are_shown_as_text() {
     let mut stat = cluster(1);
     stat.clients[0].mount_point = "/m\x1b[2J\nx".into();
     let mut m = model(1);
-    m.on_news(crate::sample::polled(Ok(stat), Vec::new()));
+    m.on_poll(crate::sample::polled(Ok(stat), Vec::new()));
     for key in [KeyCode::Char('t'), KeyCode::Enter] {
         m.on_key(key);
         assert!(has(&picture(&m, 120, 40), r"/m\u001b[2J\nx"), "{}", picture(&m, 120, 40).join("\n"));
@@ -251,7 +251,7 @@ fn the_busiest_files_are_shown_while_there_are_some() {
         per_s: FileCounts { writes: 4321, write_bytes: 17 << 20, ..FileCounts::default() },
         limits: Limits { operations: Rate { per_s: 5000, burst: 0 }, ..Limits::default() },
     };
-    m.on_news(admin::poll::PolledState {
+    m.on_poll(admin::poll::PolledState {
         files: vec![file],
         ..crate::sample::polled(Ok(cluster(3)), Vec::new())
     });
@@ -271,7 +271,7 @@ fn the_header_tells_of_coded_chunks_while_there_are_some() {
     assert!(!has(&picture(&m, 120, 40), "Erasure coding"));
     let coding =
         Some(wire::coding::CodingStat { coded: 2, thawing: 1, saved_bytes: -2048, ..Default::default() });
-    m.on_news(admin::poll::PolledState { coding, ..crate::sample::polled(Ok(cluster(3)), Vec::new()) });
+    m.on_poll(admin::poll::PolledState { coding, ..crate::sample::polled(Ok(cluster(3)), Vec::new()) });
     let lines = picture(&m, 120, 40);
     assert!(
         has(&lines, "Erasure coding: 2 chunks coded, 1 thawing;") && has(&lines, "2.0KB more than replicas")

@@ -90,7 +90,7 @@ impl Script {
                 _ => {}
             }
             let reply = match self.archive {
-                Some(slots) => ArchiveReply::Slots { slots: slots.into(), roster: None },
+                Some(slots) => ArchiveReply::Slots { slots: slots.into(), membership: None },
                 None => ArchiveReply::Failed { status: wire::Status::IoError, detail: String::new() },
             };
             self.tell(&CsRequest::Archive(Box::new(reply)), io);

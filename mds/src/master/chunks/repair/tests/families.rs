@@ -226,7 +226,7 @@ fn amid_a_change_of_tier(hosts: [u8; 3]) -> (Bench, Vec<CsId>, ChunkView) {
     b.run_until(500, |b| on_all(b).is_some());
     b.fill_iterations = u32::MAX;
     b.iterations(20);
-    let extent_source = on_all(&b).expect("it stays while its relatives wait");
+    let extent_source = on_all(&b).expect("it stays while its related clones wait");
     (b, cs, extent_source)
 }
 

@@ -1,4 +1,4 @@
-//! Scenarios with clones whose chunks share extents: changed blocks, and backfill from relatives
+//! Scenarios with clones whose chunks share extents: changed blocks, and backfill from related clones
 //! (docs/internals/clones.md). All blocks here have the same CRC, so no checksum can stand in for a proof.
 
 use super::plan::Place::Cs;
@@ -151,7 +151,7 @@ pub fn clones_are_repaired(seed: u64) -> Result<(), String> {
 }
 
 /// A learner is offered extents of a file that is written before the learner can take them.
-pub fn lender_is_written(seed: u64) -> Result<(), String> {
+pub fn extent_source_is_written(seed: u64) -> Result<(), String> {
     let mut family = Family::new(seed)?;
     let clone = family.clone_file()?;
     family.write(0, 2)?;
