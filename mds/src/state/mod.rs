@@ -83,13 +83,11 @@ pub(crate) use queries::{AncestorView, NameWalk, RepairStep, changed_by, set_exp
 pub(crate) use quotas::{Quota, Quotas, Tree, TreeSize};
 pub(crate) use recovery::{Recoveries, Recovery};
 pub(crate) use snapshots::{NewRollback, NewSnapshot, Snapshots};
+
 pub use verify::Violation;
+
 #[cfg(test)]
-pub(crate) use {
-    chunks::{AbandonedChunk, Outgrown},
-    command::COMMAND_VERSION,
-    verify::Part,
-};
+pub(crate) use {chunks::AbandonedChunk, chunks::Outgrown, command::COMMAND_VERSION, verify::Part};
 
 use format::{Counters, Layout, Small, state_from_head};
 use namespace::{Body, Inode};

@@ -24,7 +24,9 @@ mod sharers;
 mod verify;
 
 pub(super) use ancestry::{AncestryRows, Descent, IdleFile, Retired};
-pub use bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Rebase, Sealed, Stage, Usage};
+#[cfg(test)]
+pub use bases::Outgrown;
+pub use bases::{BaseRecord, Fragment, Link, NO_SERVER, Rebase, Sealed, Stage, Usage};
 pub(super) use coded::CodedRows;
 pub use coded::Totals;
 pub use counts::StoredCount;

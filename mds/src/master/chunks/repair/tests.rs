@@ -67,7 +67,7 @@ pub struct Bench {
 
 impl Bench {
     pub fn new() -> Bench {
-        let mut b = Bench::before_families();
+        let mut b = Bench::at_first_level();
         b.raise_level();
         b
     }
@@ -80,7 +80,7 @@ impl Bench {
     }
 
     /// The related clones of the chunks that are made until [`Bench::raise_level`] stay unknown.
-    fn before_families() -> Bench {
+    fn at_first_level() -> Bench {
         let mut b = Bench {
             state: State::new(),
             registry: CsRegistry::new(Timestamp(0)),
@@ -1174,7 +1174,7 @@ fn new_servers_are_filled_with_no_more_than_is_needed() {
 
 #[test]
 fn balance_does_not_fill_the_cluster_with_copies_of_clones() {
-    let mut b = Bench::before_families();
+    let mut b = Bench::at_first_level();
     let old: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
     b.file("clones", &in_turn(&old, 1, 1800));
     b.raise_level();

@@ -108,5 +108,5 @@ fn the_maximum_is_inherited_and_stored_and_needs_its_level() {
     let policy = reader.finish().unwrap().namespace().policy(file).unwrap();
     assert_eq!((policy.per_domain, policy.tier), (2, 3));
     let set = Op::SetPolicy { file: ROOT, name: "per-domain".into(), value: "2".into(), recursive: false };
-    assert!(matches!(Bench::new().ask(set), Reply::Wire(MdsReply::Failed { .. })));
+    assert!(matches!(Bench::at_first_level().ask(set), Reply::Wire(MdsReply::Failed { .. })));
 }
