@@ -136,7 +136,6 @@ struct Flush {
 pub(crate) struct Cache {
     path: String,
     id: [u8; 16],
-    /// Decides the format in which table pages are written.
     file: FileHandle,
     state: State,
     places: Places,

@@ -383,20 +383,24 @@ fn the_package_refuses_only_a_running_cluster_below_the_oldest_level() {
     let stand_in = r#"pstorage() {
         case "$*" in
         *list-services) printf '"cluster": "pcs1",\n"status": "%s",\n"path": "%s"\n' "$SERVER" "$PSTORAGE_ETC/cs" ;;
-        *upgrade) case $LEVEL in 1) return 2 ;; '') return 1 ;; *) echo "\"feature_level\": $LEVEL," ;; esac ;;
-        *stat) [ -n "$LEVEL" ] ;;
+        *upgrade) [ "${LEVEL:-0}" -gt 1 ] && [ "$SERVER" != none ] && echo "\"feature_level\": $LEVEL," ;;
+        *get-attr*) [ -n "$LEVEL" ] ;;
+        *get-event*) [ "$LEVEL" -ge 9 ] || echo "the audit log needs feature level 9" >&2 ;;
         esac
     }"#;
     let oldest = wire::FeatureLevel::OLDEST.0;
-    // The server's state, the levels in its control.json and its shard, the master's level, and the level that is refused.
-    for (server, control, shard, master, refused) in [
-        ("running", oldest, oldest, Some(oldest), None),
-        ("running", oldest - 1, oldest, Some(oldest), None),
-        ("running", oldest + 1, oldest + 1, Some(oldest + 1), None),
-        ("stopped", oldest - 1, oldest - 1, None, None),
-        ("running", oldest - 1, oldest - 1, None, Some(oldest - 1)),
-        ("stopped", oldest, oldest, Some(oldest - 1), Some(oldest - 1)),
-        ("stopped", 1, 1, Some(1), Some(1)),
+    // The server's state, the levels in its control.json and its shard, the master's level, and the verdict. A host without a
+    // server has the role client.
+    for (server, control, shard, master, is_refused) in [
+        ("running", oldest, oldest, Some(oldest), false),
+        ("running", oldest - 1, oldest, Some(oldest), false),
+        ("running", oldest + 1, oldest + 1, Some(oldest + 1), false),
+        ("stopped", oldest - 1, oldest - 1, None, false),
+        ("running", oldest - 1, oldest - 1, None, true),
+        ("stopped", oldest, oldest, Some(oldest - 1), true),
+        ("stopped", 1, 1, Some(1), true),
+        ("none", 1, 1, Some(oldest - 1), true),
+        ("none", 1, 1, Some(oldest), false),
     ] {
         fs::write(dir.path("cs/control.json"), format!("{{\n  \"feature_level\": {control},\n}}\n")).unwrap();
         fs::write(dir.path("cs/shard-000/cluster"), format!("{shard} abab 1234\n")).unwrap();
@@ -404,13 +408,11 @@ fn the_package_refuses_only_a_running_cluster_below_the_oldest_level() {
         command.args(["-ec", &format!("{stand_in}\n{script}")]).env("PSTORAGE_ETC", &dir.0);
         command.env("SERVER", server).env("LEVEL", master.map_or(String::new(), |level| level.to_string()));
         let ended = run_command(&mut command);
-        match refused {
-            None => assert_eq!(ended.ok(), ""),
-            Some(level) => {
-                let (found, through) =
-                    (format!("runs at feature level {level}"), wire::level::OLDEST_RELEASE);
-                ended.refused(&[&found, &format!("release {through} on"), "--finalize", "--offline"]);
-            }
+        if is_refused {
+            let (needed, through) = (format!("below feature level {oldest}"), wire::level::OLDEST_RELEASE);
+            ended.refused(&[&needed, &format!("release {through} on"), "--finalize", "--offline"]);
+        } else {
+            assert_eq!(ended.ok(), "");
         }
     }
 }

@@ -247,9 +247,13 @@ impl MdsLink {
         self.connect(addr, Server::Any).ok().map(|(_, _, agreed)| agreed.release)
     }
 
-    /// Asks one server, once.
+    /// Asks one server, once. One that answers also tells [`MdsLink::cluster_info`].
     pub fn presence_at(&mut self, addr: SocketAddr) -> Presence {
-        match self.ask_one(addr, &MdsRequest::GetConfig) {
+        let answer = self.ask_one(addr, &MdsRequest::GetConfig);
+        if let (Ok(_), Some(line)) = (&answer, &self.master) {
+            self.cluster_info = line.agreed.cluster_info;
+        }
+        match answer {
             Ok(MdsReply::Failed { status: Status::NotMaster, master, .. }) => Presence::Follower(master),
             Ok(_) => Presence::Master,
             Err(ConnectError::Refused { status, reason }) if status != Status::WrongCluster => {

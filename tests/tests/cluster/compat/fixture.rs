@@ -158,6 +158,26 @@ fn migrate(site: &Site) {
     assert!(contents() == before, "the repeated command has changed a directory");
 }
 
+/// As after a crash in the middle of the first `upgrade --finalize`.
+#[test]
+fn a_directory_without_an_identity_gets_that_of_the_running_quorum() {
+    isolated(|| {
+        let mut site = Site::new("late-identity", &programs());
+        let mut files = unpack(&fixtures().join("0.1").join(ARCHIVE), &site).files;
+        let (metadata_servers, chunk_servers) = SERVERS.split_at(3);
+        for server in metadata_servers {
+            mds::legacy::migrate(&site.dir.0.join(server), wire::ClusterId([7; 16])).expect("migrated");
+            site.start(server);
+        }
+        site.wait("there is a master", |site| site.stat().is_object());
+        site.admin(&format!("upgrade --offline {}", chunk_servers.join(" "))).ok();
+        chunk_servers.iter().for_each(|server| site.start(server));
+        site.wait_healthy();
+        files.root = site.mount("mnt", "").join("data");
+        files.verify_entry(CACHED);
+    });
+}
+
 /// Checks a stopped server's directory, or with "" the running cluster. Other programs than ours may lack the command.
 fn check_metadata(site: &Site, dir: &str) {
     let line = format!("{} check-metadata {dir}", site.cluster_arguments());

@@ -2,7 +2,7 @@
 //! after the other gets the new program, the old one again, and the new one again; then the upgrade is finalized.
 
 use super::model::{assert_same_bytes, content};
-use super::site::{SERVERS, Site, isolated};
+use super::site::{CLUSTER, SERVERS, Site, isolated};
 use super::{level_4, level_5, programs_from};
 use crate::common::{Ended, programs, read, run_command};
 use rustix::fs::XattrFlags;
@@ -269,18 +269,21 @@ fn older_cluster_takes_either_way() {
     isolated(|| local_up(&older, &new));
 }
 
-/// What the package checks before it is unpacked, where the site's programs are installed.
-fn check_level(site: &Site) -> Ended {
+/// The settings of the servers' host, and of one with the role `client`.
+const HOSTS: [&str; 2] = ["etc", "client-etc"];
+
+/// What the package checks before it is unpacked, on a host with the site's programs and this directory of settings.
+fn check_level(site: &Site, etc: &str) -> Ended {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/check-level.sh");
     let path = format!("{}:{}", site.programs.display(), std::env::var("PATH").expect("a PATH"));
     let mut command = std::process::Command::new("sh");
-    run_command(command.arg("-e").arg(script).env("PATH", path).env("PSTORAGE_ETC", site.path("etc")))
+    run_command(command.arg("-e").arg(script).env("PATH", path).env("PSTORAGE_ETC", site.path(etc)))
 }
 
 /// The package and the new programs refuse the running cluster, also on a host whose own server is stopped.
 fn assert_refused(site: &mut Site, new: &Path, writer: &Writer) {
     const BOTH_WAYS: [&str; 2] = ["upgrade --finalize", "upgrade --offline"];
-    check_level(site).refused(&BOTH_WAYS);
+    HOSTS.iter().for_each(|etc| _ = check_level(site, etc).refused(&BOTH_WAYS));
     site.stop("cs3");
     let installed = std::mem::replace(&mut site.programs, new.into());
     let before = site.contents_of(&["cs3"]);
@@ -300,6 +303,11 @@ fn assert_refused(site: &mut Site, new: &Path, writer: &Writer) {
 
 fn through_the_last_release(older: &Path, old: &Path, new: &Path) {
     let mut site = Site::create("older", older);
+    let token =
+        site.command("pstorage", &format!("{} make-token --role client", site.cluster_arguments())).output();
+    fs::write(site.path("token"), token.expect("it runs").stdout).expect("written");
+    let join = format!("-c {CLUSTER} --etc {} auth-node -b 127.0.0.1:2510 --token-file token", HOSTS[1]);
+    run_command(&mut site.command("pstorage", &join)).ok();
     let mount = site.mount("mnt", "");
     fs::create_dir(mount.join("b")).expect("created");
     let writer = Writer::start(Workload::new("a", &mount), mount.clone());
@@ -308,7 +316,9 @@ fn through_the_last_release(older: &Path, old: &Path, new: &Path) {
     let writer = Writer::start(take_over(&mut site, writer.finish(), &mount), mount.clone());
     assert_refused(&mut site, new, &writer);
     site.admin("upgrade --finalize").ok();
-    site.wait("the package accepts the cluster", |site| check_level(site).code == 0);
+    site.wait("the package accepts the cluster", |site| {
+        HOSTS.iter().all(|etc| check_level(site, etc).code == 0)
+    });
     replace_servers(&mut site, &[&writer], new, false, "this release");
     let load = take_over(&mut site, writer.finish(), &mount);
     site.admin("upgrade --finalize").ok();
@@ -325,7 +335,7 @@ fn offline(older: &Path, new: &Path) {
     let load = writer.finish();
     site.unmount("mnt");
     SERVERS.iter().rev().for_each(|server| site.stop(server));
-    check_level(&site).ok();
+    check_level(&site, "etc").ok();
     site.programs = new.into();
     site.admin("upgrade --offline").ok();
     SERVERS.iter().for_each(|server| site.start(server));
