@@ -17,8 +17,9 @@ fn the_program_of_the_guide_works() {
     let _cs = b.start_cs();
     // The second run finds the files of the first.
     for _ in 0..2 {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_library-example"));
-        let ended = run_command(program.arg("bare").env("PSTORAGE_ETC", b.dir.path("etc")));
+        let mut program = Command::new("env");
+        program.arg(format!("PSTORAGE_ETC={}", b.dir.path("etc")));
+        let ended = run_command(program.args([env!("CARGO_BIN_EXE_library-example"), "bare"]));
         let text = ended.ok();
         assert!(text.contains("mode 600, 4096 bytes in use\n") && text.contains("data at 0.."), "{text}");
     }

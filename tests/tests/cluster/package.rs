@@ -405,7 +405,7 @@ fn the_package_refuses_only_a_running_cluster_below_the_oldest_level() {
         fs::write(dir.path("cs/control.json"), format!("{{\n  \"feature_level\": {control},\n}}\n")).unwrap();
         fs::write(dir.path("cs/shard-000/cluster"), format!("{shard} abab 1234\n")).unwrap();
         let mut command = Command::new("sh");
-        command.args(["-ec", &format!("{stand_in}\n{script}")]).env("PSTORAGE_ETC", &dir.0);
+        command.args(["-ec", &format!("PSTORAGE_ETC=$0\n{stand_in}\n{script}")]).arg(&dir.0);
         command.env("SERVER", server).env("LEVEL", master.map_or(String::new(), |level| level.to_string()));
         let ended = run_command(&mut command);
         if is_refused {

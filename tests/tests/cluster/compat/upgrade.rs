@@ -276,8 +276,9 @@ const HOSTS: [&str; 2] = ["etc", "client-etc"];
 fn check_level(site: &Site, etc: &str) -> Ended {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/check-level.sh");
     let path = format!("{}:{}", site.programs.display(), std::env::var("PATH").expect("a PATH"));
-    let mut command = std::process::Command::new("sh");
-    run_command(command.arg("-e").arg(script).env("PATH", path).env("PSTORAGE_ETC", site.path(etc)))
+    let mut command = std::process::Command::new("env");
+    command.arg(format!("PSTORAGE_ETC={}", site.path(etc))).env("PATH", path);
+    run_command(command.args(["sh", "-e"]).arg(script))
 }
 
 /// The package and the new programs refuse the running cluster, also on a host whose own server is stopped.
