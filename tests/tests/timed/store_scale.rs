@@ -9,7 +9,7 @@ fn a_hundred_thousand_chunks_start_soon_and_within_a_gigabyte() {
 }
 
 #[test]
-fn as_much_data_in_pooled_map_pages_starts_soon_and_within_a_gigabyte() {
+fn as_much_data_in_chunks_of_the_default_size_starts_soon_and_within_a_gigabyte() {
     check(&["--chunks", "25000", "--chunk-size", "64M"]);
 }
 

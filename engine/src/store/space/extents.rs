@@ -11,6 +11,8 @@
 //!
 //! Two more are for `punch.rs`: *rested* extents stayed free since the last check, *holes* occupy no space in the
 //! file.
+//!
+//! Nothing writes to a bitmap beyond the frontier, so capacity that was never used takes no resident memory.
 
 use crate::store::EXTENT_BYTES;
 use crate::store::pages::{EXTENTS_PER_PAGE, PageKind, PageSet, WordTable, Written};
@@ -75,8 +77,11 @@ impl Extents {
         for page in self.total.div_ceil(EXTENTS_PER_PAGE)..total.div_ceil(EXTENTS_PER_PAGE) {
             self.pages.touch(page);
         }
+        let used = self.frontier.div_ceil(64) as usize;
         for bitmap in [&mut self.taken, &mut self.referenced, &mut self.holes] {
-            bitmap.resize(total.div_ceil(64) as usize, 0);
+            let mut larger = vec![0; total.div_ceil(64) as usize];
+            larger[..used].copy_from_slice(&bitmap[..used]);
+            *bitmap = larger;
         }
         self.free += total - self.total;
         self.total = total;
@@ -104,7 +109,7 @@ impl Extents {
     pub fn load(&mut self, page: u32, written: Written, words: &[u32]) -> Result<(), String> {
         let at = page as usize * WORDS_PER_PAGE;
         let words = words.as_chunks().0.iter().map(|&[low, high]| u64::from(low) | u64::from(high) << 32);
-        for (i, word) in words.enumerate() {
+        for (i, word) in words.enumerate().filter(|(_, word)| *word != 0) {
             let first = (at + i) as u64 * 64;
             let valid = match u64::from(self.total).saturating_sub(first) {
                 0 => 0,
@@ -114,15 +119,11 @@ impl Extents {
             if word & !valid != 0 {
                 return Err(format!("an extent beyond the {} of the capacity", self.total));
             }
-            if let Some(referenced) = self.referenced.get_mut(at + i) {
-                *referenced = word;
-                self.taken[at + i] = word;
-                self.free -= word.count_ones();
-                self.named += word.count_ones();
-                if word != 0 {
-                    self.frontier = self.frontier.max(first as u32 + 64 - word.leading_zeros());
-                }
-            }
+            self.referenced[at + i] = word;
+            self.taken[at + i] = word;
+            self.free -= word.count_ones();
+            self.named += word.count_ones();
+            self.frontier = self.frontier.max(first as u32 + 64 - word.leading_zeros());
         }
         self.pages.loaded(PageKind::Units, page, written);
         Ok(())

@@ -129,7 +129,7 @@ pub fn main(args: Args) -> Result<(), String> {
 
 fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
     std::fs::create_dir_all(cs).map_err(|e| format!("{}: {e}", cs.display()))?;
-    let control = CsControl {
+    let mut control = CsControl {
         format: control::format_at(wire::FeatureLevel::NEWEST),
         service: "cs".into(),
         feature_level: wire::FeatureLevel::NEWEST,
@@ -154,6 +154,9 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
         journal_bytes: JOURNAL_BYTES,
     };
     control::create(cs, &control)?;
+    // As a server's first start does, so that the measured ones have no files to grow.
+    let _lock = control::lock(cs, Duration::ZERO)?;
+    engine::capacity::fit(cs, &mut control)?;
     for shard in 0..args.shards {
         let dir = format!("shard-{shard:03}");
         let node = Planter {
@@ -161,8 +164,8 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
                 journal_path: format!("{dir}/journal"),
                 dir,
                 journal_bytes: JOURNAL_BYTES,
-                capacity_bytes: args.capacity / u64::from(args.shards),
-                data_segments: shards::Segments::ONE,
+                capacity_bytes: control.shard_capacity_bytes(),
+                data_segments: control.segments(),
                 sharers: args.shards,
                 map_cache_bytes: 1 << 20,
                 map_copy_path: None,
