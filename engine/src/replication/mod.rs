@@ -145,6 +145,8 @@ pub struct Settings {
     pub chain_from_bytes: usize,
 }
 
+const REPEAT_COMPLAINTS_EVERY: Duration = Duration::from_millis(400);
+
 pub struct Replication {
     rules: Rules,
     chunks: Chunks,
@@ -156,6 +158,7 @@ pub struct Replication {
     agenda: Agenda,
     spare_flights: SpareFlights,
     commit_notes: CommitNotes,
+    repeat_complaints_at: Timestamp,
     peers: PeerHealth,
     leases: Leases,
     verify: Verify,
@@ -181,6 +184,7 @@ impl Replication {
             agenda: Agenda::default(),
             spare_flights: SpareFlights::default(),
             commit_notes: CommitNotes::default(),
+            repeat_complaints_at: Timestamp(0),
             peers: PeerHealth::default(),
             leases: Leases::default(),
             verify: Verify::new(incarnation << 40),
@@ -720,8 +724,15 @@ impl Replication {
         cx.agenda.watermarks = risen;
         self.follower.on_tick(cx, now);
         cx.chains.expire(now);
+        let repeats_complaints = now >= self.repeat_complaints_at;
+        if repeats_complaints {
+            self.repeat_complaints_at = now.after(REPEAT_COMPLAINTS_EVERY);
+        }
         chunks.for_each_busy(cx, &mut |primary, cx| {
             primary.on_tick(cx, now);
+            if repeats_complaints {
+                primary.repeat_complaint(cx);
+            }
             if primary.is_active() && cx.chains.give_up_if_late(primary.flights(), now) {
                 tracing::info!(chunk = %primary.set.chunk, "a chain is late: sending again to each secondary");
                 primary.activate(cx);

@@ -272,10 +272,28 @@ impl Primary {
             cx.traces.note(&request.head, Status::Busy, request.since, None, cx.io);
             request.answer(cx.out, Status::Busy);
         }
-        let is_reachable = || self.set.secondaries(cx.rules.me).all(|r| !cx.peers.down.contains(&r.addr));
-        if matches!(self.phase, Phase::Idle) && !self.is_suspecting && self.load() > 0 && is_reachable() {
+        if self.is_held_up() && self.down_secondary(cx).is_none() {
             self.activate(cx);
         }
+    }
+
+    /// Complains again about a secondary for which requests wait. The master may have declined only for a moment, and the
+    /// next attempt to reach a silent peer takes a whole timeout to fail.
+    pub fn repeat_complaint(&mut self, cx: &mut Context) {
+        if self.is_held_up()
+            && let Some(cs) = self.down_secondary(cx)
+        {
+            self.suspect(cx, cs, "still not reachable");
+        }
+    }
+
+    /// Whether requests wait, and neither an activation nor a complaint is under way.
+    fn is_held_up(&self) -> bool {
+        matches!(self.phase, Phase::Idle) && !self.is_suspecting && self.load() > 0
+    }
+
+    fn down_secondary(&self, cx: &Context) -> Option<CsId> {
+        self.set.secondaries(cx.rules.me).find(|r| cx.peers.down.contains(&r.addr)).map(|r| r.cs)
     }
 
     /// Answers that arrived during a pause of this process have not been read yet.

@@ -1080,6 +1080,23 @@ fn a_primary_with_an_incomplete_write_waits_until_another_one_leads() {
 }
 
 #[test]
+fn a_declined_complaint_is_repeated_while_a_request_waits_for_the_peer() {
+    let mut b = Bench::new(2);
+    b.away.insert(1);
+    assert!(!b.change(0..1, Some(9)));
+    let side = &mut b.sides[0];
+    side.replication.peer_down(addr(1), "silent for too long", &mut side.store, &mut side.io);
+    b.tick();
+    for complaints in 1..=3 {
+        b.nobody_else_can_lead(); // The set stays as it is.
+        b.tick();
+        assert_eq!(b.suspected, vec![cs(1); complaints]);
+        b.sides[0].io.advance(REPEAT_COMPLAINTS_EVERY);
+        b.tick();
+    }
+}
+
+#[test]
 fn damage_is_reported_again_when_the_set_changes_until_the_copy_is_made_anew() {
     let mut b = Bench::new(3).without_donors();
     b.write(32..48, 77);
