@@ -117,13 +117,28 @@ pub fn last_write_is_forgotten(seed: u64) -> Result<(), String> {
 /// A server's map pages, or its delta log, are those from before some holes were written. Only a large change
 /// rewrites a map page.
 pub fn map_pages_are_old(seed: u64) -> Result<(), String> {
-    let (level, file, holes) = match seed % 4 {
-        0 => (FeatureLevel::NEWEST, "deltas", 1..32),
-        1 => (FeatureLevel::OLDEST, "maps", 1..BLOCKS),
-        _ => (FeatureLevel::NEWEST, "maps", 1..BLOCKS),
-    };
-    let (mut stage, bad) = stage_at_level(seed, 1, level)?;
+    if seed % 4 == 1 {
+        return map_page_is_two_versions_old(seed);
+    }
+    let (file, holes) = if seed % 4 == 0 { ("deltas", 1..32) } else { ("maps", 1..BLOCKS) };
+    let (mut stage, bad) = stage(seed, 1)?;
     forget(&mut stage, Some(file), bad..bad + 1, |stage| write_to_disk(stage, holes, 2))?;
+    stage.finish()
+}
+
+/// A page is written to the two blocks of its pair alternately. So the block that the pool names holds an intact page, which
+/// only its CRC shows to be old.
+fn map_page_is_two_versions_old(seed: u64) -> Result<(), String> {
+    let most = BLOCKS * 2 / 3;
+    let (mut stage, bad) = stage(seed, most)?;
+    forget(&mut stage, Some("maps"), bad..bad + 1, |stage| {
+        // Small writes stay in their extents. The second round restores the old data, so the old page lacks only the holes.
+        for (end, byte) in [(most, 2), (BLOCKS, 1)] {
+            (0..end).step_by(4).try_for_each(|first| stage.write(first..first + 4, byte))?;
+            stage.wait_ms(WRITE_BACK_MS)?;
+        }
+        Ok(())
+    })?;
     stage.finish()
 }
 
