@@ -155,7 +155,9 @@ impl Preparation {
         flights: &mut Flights,
         backfill: &Backfill,
     ) -> bool {
-        if self.to_fetch.is_none() && !on(Mutant::IgnoreGaps) && !on(Mutant::KeepOlderBlocks) {
+        let keeps_own =
+            || on(Mutant::IgnoreGaps) || on(Mutant::KeepOlderBlocks) || on(Mutant::OldestTailWins);
+        if self.to_fetch.is_none() && !keeps_own() {
             let others: Vec<_> =
                 self.of_complete(backfill).map(|(peer, answer)| (*peer, &answer.holdings)).collect();
             self.to_fetch =
