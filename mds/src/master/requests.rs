@@ -6,7 +6,7 @@
 
 use super::Master;
 use super::admission::{LONG_WORK, Stop, Wait};
-use super::chunks::sets::leave_out;
+use super::chunks::sets::{leave_out, may_yet_return};
 use super::chunks::{allocation, removal};
 use super::clients::delegations;
 use super::cluster::{access, license, upgrade};
@@ -381,8 +381,10 @@ impl Master {
             unreachable.contains(&cs) || Some(cs) == view.primary() || servers.fitness(cs).must_leave_sets()
         };
         let failed = view.in_sync().filter(|cs| suspects(*cs) && servers.fitness(*cs).fails_chunk(chunk));
+        let failed: Vec<CsId> = failed.collect();
+        let is_undecided = may_yet_return(&view, &failed, servers);
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
-        let change = leave_out(&view, failed.collect(), servers, || &[]);
+        let change = leave_out(&view, failed, servers, || &[]);
         if let Some(change) = change.filter(|_| !self.registry.is_old_copy()) {
             return self.sets.ask(requester, vec![chunk], vec![change]);
         }
@@ -394,6 +396,10 @@ impl Master {
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {
             return self.waiting.park(requester, request, deadline, SECOND_CHECK, Awaits::Peers, cx);
+        }
+        // That ends within seconds. With the old map, the client would learn of it only after its next pause.
+        if is_undecided {
+            return self.waiting.park(requester, request, Deadline::Fresh, SECOND_CHECK, Awaits::Peers, cx);
         }
         self.read(requester, Request::Mds(request), deadline, cx);
     }

@@ -35,7 +35,7 @@ pub struct SetQueue {
 impl SetQueue {
     /// Queues changes for somebody who is answered when all are done. `changes` must not be empty.
     pub fn ask(&mut self, requester: Requester, chunks: Vec<ChunkId>, changes: Vec<SetChange>) {
-        assert!(!changes.is_empty(), "an requester without changes is answered at once");
+        assert!(!changes.is_empty(), "a requester without changes is answered at once");
         self.next_group += 1;
         let group = Group { requester, chunks, waiting: changes.len() };
         self.groups.insert(self.next_group, group);
@@ -97,8 +97,7 @@ pub fn leave_out<'a>(
 ) -> Option<SetChange> {
     let is_there = |cs: CsId| servers.fitness(cs).serves_chunk(view.chunk);
     let is_gone = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
-    // Others that are gone don't count: they may never come back, but the one that would leave may, with all data.
-    let left: Vec<CsId> = view.in_sync().filter(|cs| !lost.contains(cs) && is_there(*cs)).collect();
+    let left = left_without(&lost, view, servers);
     if left.is_empty() && on(Mutant::StaleSiteTakesOver) {
         let action = SetAction::Joined { cs: view.with_role(Role::Stale).find(|cs| is_there(*cs))? };
         return Some(SetChange { chunk: view.chunk, epoch: view.epoch, action });
@@ -106,10 +105,7 @@ pub fn leave_out<'a>(
     if lost.is_empty() || left.is_empty() {
         return None;
     }
-    // A replica that is alone in sync can't be compared with another, and its loss stops the chunk.
-    let leaves_one_at_risk =
-        |cs| matches!(left[..], [last] if servers.registry.may_follow(cs, last, view.chunk, servers.now));
-    if view.in_sync().filter(is_gone).any(|cs| lost.contains(&cs) && leaves_one_at_risk(cs)) {
+    if may_yet_return(view, &lost, servers) {
         return None;
     }
     let is_spared = view.in_sync().all(|cs| !lost.contains(&cs))
@@ -128,9 +124,29 @@ pub fn leave_out<'a>(
     // When a room fails, the next primary would otherwise wait a further timeout for the other replicas in it.
     if left.len() >= usize::from(view.policy.minimum) && !on(Mutant::LeaveRoomOneByOne) {
         let neighbours = neighbours_of(&lost, view, servers.state.cluster());
-        lost.extend(neighbours.into_iter().filter(|cs| is_gone(cs) && !leaves_one_at_risk(*cs)));
+        lost.extend(
+            neighbours.into_iter().filter(|cs| is_gone(cs) && !may_follow_last(*cs, &left, view, servers)),
+        );
     }
     Some(SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Drop { cs: lost, force } })
+}
+
+/// Whether the `lost` replicas stay for a moment, because one of them may only be slower to reconnect than the last one.
+pub fn may_yet_return(view: &ChunkView, lost: &[CsId], servers: Servers<'_>) -> bool {
+    let left = left_without(lost, view, servers);
+    let mut gone =
+        view.in_sync().filter(|cs| lost.contains(cs) && servers.fitness(*cs).fails_chunk(view.chunk));
+    gone.any(|cs| may_follow_last(cs, &left, view, servers))
+}
+
+/// Others that are gone don't count: they may never come back, but the one that would leave may, with all data.
+fn left_without(lost: &[CsId], view: &ChunkView, servers: Servers<'_>) -> Vec<CsId> {
+    view.in_sync().filter(|cs| !lost.contains(cs) && servers.fitness(*cs).serves_chunk(view.chunk)).collect()
+}
+
+/// A replica that is alone in sync can't be compared with another, and its loss stops the chunk.
+fn may_follow_last(gone: CsId, left: &[CsId], view: &ChunkView, servers: Servers<'_>) -> bool {
+    matches!(left, [last] if servers.registry.may_follow(gone, *last, view.chunk, servers.now))
 }
 
 /// The other replicas that are in sync and in the rooms of the `lost` ones.

@@ -1,4 +1,4 @@
-//! Moves the primary role of a file's chunks to the host of its writer (docs/internals/placement.md, "The lead follows the
+//! Moves the primary role of a file's chunks to the host of its writer (docs/internals/placement.md, "The primary follows the
 //! writer").
 //!
 //! Clients report the files that they write to. When a writer has lasted ([`writer`]), each of its reports begins a *sweep*
