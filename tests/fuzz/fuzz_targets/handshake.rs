@@ -11,10 +11,8 @@ use wire::join::{Gate, GateStep, Joiner};
 use wire::{Frame, Head, Kind};
 
 const SEALED: Channel = Channel::Encrypted { certificate: [4; 32] };
-const KINDS: [Kind; 15] = [
+const KINDS: [Kind; 13] = [
     Kind::Hello,
-    Kind::Challenge,
-    Kind::Proof,
     Kind::Welcome,
     Kind::Refused,
     Kind::Ping,
