@@ -364,7 +364,7 @@ pub enum CsCommand {
     ReportAll,
     /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
     Rights(RightsUpdate),
-    /// Before and after Repair: the learner has these chunks, which may share extents with this one.
+    /// Before Repair: the learner has these chunks, which may share extents with this one.
     RelatedClones {
         chunk: ChunkId,
         epoch: Epoch,

@@ -21,7 +21,6 @@
 
 use crate::auth::{Credentials, Member, NotBelieved, Proof};
 use crate::frame::{VERSION, VERSION_OLDEST};
-use crate::legacy;
 use crate::mds_api::Release;
 use crate::rights::{Rights, Roles};
 use crate::{
@@ -197,10 +196,10 @@ fn check_identity(sides: [(Peer, ClusterInfo); 2]) -> Result<(), HandshakeFailed
 
 /// Refuses a metadata server whose cluster has not been finalized to the oldest level that this program knows. Another
 /// metadata server goes on, because the refused one may only lag, and then catches up from it.
-fn check_floor(me: Peer, other: Peer, level: FeatureLevel, cluster: &str) -> Result<(), HandshakeFailed> {
+fn check_floor(me: Peer, other: Peer, level: FeatureLevel) -> Result<(), HandshakeFailed> {
     let is_mds = |peer| matches!(peer, Peer::Mds { .. });
     match is_mds(other) && !is_mds(me) && level < FeatureLevel::OLDEST {
-        true => Err(fail(Status::Version, legacy::too_old(level, cluster))),
+        true => Err(fail(Status::Version, format!("the cluster is only at feature level {level}"))),
         false => Ok(()),
     }
 }
@@ -431,8 +430,7 @@ impl Initiator {
             },
             Kind::Refused if frame.head.status == Status::Version => {
                 let refused = refused(frame);
-                let reason =
-                    format!("{}. {}", refused.reason, legacy::if_cluster_is_older(&self.hello.cluster));
+                let reason = format!("it answers \"{}\"", refused.reason);
                 Err(HandshakeFailed { reason, ..refused })
             }
             Kind::Refused => Err(refused(frame)),
@@ -460,7 +458,7 @@ impl Initiator {
         let about = about(self.cluster_info);
         let agreed = Agreed::new(c.version, theirs);
         check_protocol(self.cluster_info.level, agreed.version)?;
-        check_floor(self.hello.peer, c.peer, agreed.cluster_info.level, &self.hello.cluster)?;
+        check_floor(self.hello.peer, c.peer, agreed.cluster_info.level)?;
         check_identity([(self.hello.peer, self.cluster_info), (c.peer, agreed.cluster_info)])
             .inspect_err(|failed| self.met_foreign = failed.status == Status::WrongCluster)?;
         // A replaced metadata server gets the proof that makes it stop, and no request.
@@ -776,7 +774,7 @@ mod tests {
         assert_eq!(reply.encode().head[4], 2, "every release reads it");
         // An old server refuses us in the same way.
         let told = us.on_frame(&reply, Channel::Plain).unwrap_err().reason;
-        assert!(told.contains("upgrade --finalize") && told.contains("upgrade --offline"), "{told}");
+        assert!(told.starts_with("it answers \"peer speaks"), "{told}");
     }
 
     #[test]
@@ -881,7 +879,7 @@ mod tests {
             let refused = meet((peer, VERSION, known), (MDS, VERSION_OLDEST, below)).unwrap_err();
             assert_eq!(
                 (refused.status, refused.reason),
-                (Status::Version, legacy::too_old(below.level, "pcs1"))
+                (Status::Version, format!("the cluster is only at feature level {}", below.level))
             );
             // The last release shows a lower level until it has heard from the master.
             assert!(meet((peer, VERSION_OLDEST, below), (MDS, VERSION, not_finalized())).is_ok());

@@ -20,25 +20,29 @@ impl FeatureLevel {
     pub const L8: FeatureLevel = FeatureLevel(8);
 }
 
-/// Why a directory or a cluster at this level is refused, with both ways to [`FeatureLevel::OLDEST`].
+/// Why a server's directory at this level is refused, with the ways to [`FeatureLevel::OLDEST`].
 pub fn too_old(level: FeatureLevel, cluster: &str) -> String {
-    let needed = FeatureLevel::OLDEST;
     format!(
-        "cluster '{cluster}' is at feature level {level}, and this program needs {needed}. {}",
+        "this directory is at feature level {level}, and this program needs {}. If only this server has missed the upgrade, \
+         run 'pstorage -c {cluster} upgrade --offline' here. If the whole cluster is that old, {}",
+        FeatureLevel::OLDEST,
         both_ways(cluster)
     )
 }
 
-/// For a server that has no protocol in common with this program, and so has not told its level.
-pub(crate) fn if_cluster_is_older(cluster: &str) -> String {
-    format!("This program does not work with a release before {OLDEST_RELEASE}. {}", both_ways(cluster))
+/// What to do if the metadata servers and this program refuse each other's versions.
+pub fn version_advice(cluster: &str) -> String {
+    format!(
+        "Install the same release of pstorage on both sides. If the cluster is below feature level {}, {}.",
+        FeatureLevel::OLDEST,
+        both_ways(cluster)
+    )
 }
 
 fn both_ways(cluster: &str) -> String {
     format!(
-        "To upgrade without downtime, run release {OLDEST_RELEASE} on all hosts, then 'pstorage -c {cluster} upgrade \
-         --finalize', and then install this release. Or stop the whole cluster, and run 'pstorage -c {cluster} upgrade \
-         --offline' on each host"
+        "either upgrade all hosts to release {OLDEST_RELEASE} and run its 'pstorage -c {cluster} upgrade --finalize', which \
+         needs no downtime, or stop the cluster and run 'pstorage -c {cluster} upgrade --offline' on each host"
     )
 }
 

@@ -129,6 +129,12 @@ impl Error {
         }
     }
 
+    /// Whether the metadata servers and this program refuse each other's versions.
+    pub(crate) fn is_of_other_release(&self) -> bool {
+        let is_refused = |(_, error): &(_, ConnectError)| error.status() == Some(Status::Version);
+        matches!(self, Error::NoMaster(search) if search.is_permanent() && search.tried.iter().any(is_refused))
+    }
+
     /// Adds the path to a refusal. An outage has nothing to do with the path.
     pub(crate) fn about(self, path: &str) -> Error {
         match self.status() {
@@ -239,7 +245,7 @@ impl fmt::Display for NoMaster {
             Some(Status::WrongCluster) => {
                 write!(f, "Specify the right cluster with -c, or correct bs.list of '{cluster}'.")
             }
-            Some(_) => write!(f, "Install the same version of pstorage on both sides."),
+            Some(_) => f.write_str(&wire::legacy::version_advice(cluster)),
             None => write!(
                 f,
                 "Check that a majority of the metadata servers is running, and that these addresses are right \

@@ -26,5 +26,10 @@ pub fn with_outage(link: &mut MdsLink, health: Health) -> Overview {
 /// The health that is shown when a request has failed.
 pub fn unanswered(error: &Error) -> Health {
     let why = error.to_string();
-    if error.is_denied() { health::access_denied(why) } else { health::without_master(why) }
+    let mut health = if error.is_denied() { health::access_denied(why) } else { health::without_master(why) };
+    if error.is_of_other_release() {
+        health.conditions[0].remedy =
+            "ask with the cluster's own release of pstorage, or upgrade the cluster".into();
+    }
+    health
 }

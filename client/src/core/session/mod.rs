@@ -501,7 +501,13 @@ impl Session {
         if let Some(status) =
             self.servers.refused_for_good().filter(|_| self.state == SessionState::Connecting)
         {
-            self.wake_waiting(Timestamp(u64::MAX), Err(ClientError::refused(status, self.tried())));
+            let why = match status {
+                Status::Version => {
+                    format!("{}. {}", self.tried(), wire::legacy::version_advice(&env.config.cluster))
+                }
+                _ => self.tried(),
+            };
+            self.wake_waiting(Timestamp(u64::MAX), Err(ClientError::refused(status, why)));
         }
         match has_tried_all {
             true if self.route.is_long_search(now) => {

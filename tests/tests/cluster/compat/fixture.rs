@@ -152,7 +152,7 @@ fn migrate(site: &Site) {
         let all = answer(site, &format!("upgrade --offline {dirs}"))["directories"].take();
         all.as_array().expect("a list").iter().filter(|dir| dir["migrated"] == true).count()
     };
-    assert_eq!(["cs1", "mds2 cs1", ""].map(migrated), if is_old { [1, 1, 4] } else { [0; 3] });
+    assert_eq!(["cs1 ./cs1/", "mds2 cs1", ""].map(migrated), if is_old { [1, 1, 4] } else { [0; 3] });
     let before = contents();
     assert_eq!(migrated(""), 0);
     assert!(contents() == before, "the repeated command has changed a directory");
@@ -170,7 +170,10 @@ fn a_directory_without_an_identity_gets_that_of_the_running_quorum() {
             site.start(server);
         }
         site.wait("there is a master", |site| site.stat().is_object());
-        site.admin(&format!("upgrade --offline {}", chunk_servers.join(" "))).ok();
+        let wrong_name = format!("-c other --etc {} upgrade --offline", site.path("etc"));
+        run_command(&mut site.command("pstorage", &wrong_name)).refused(&["no server of cluster 'other'"]);
+        let with_dead_disk = format!("--json upgrade --offline {} dead", chunk_servers.join(" "));
+        site.admin(&with_dead_disk).refused(&["\"migrated\": true", "not migrated: dead has no"]);
         chunk_servers.iter().for_each(|server| site.start(server));
         site.wait_healthy();
         files.root = site.mount("mnt", "").join("data");

@@ -6,6 +6,7 @@ use crate::{Context, Outcome};
 use admin::mds_link::Presence;
 use serde_json::json;
 use shards::plural;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use wire::level::OLDEST_RELEASE;
 use wire::{ClusterId, ClusterInfo, FeatureLevel};
@@ -20,7 +21,10 @@ struct Directory {
 impl Directory {
     fn read(path: &Path) -> Outcome<Directory> {
         if !path.join(shards::control::FILE).exists() {
-            return Err(format!("{} has no control.json: is its disk mounted?", path.display()));
+            return Err(format!(
+                "{} has no control.json, so it is no server's directory, or its disk is not mounted",
+                path.display()
+            ));
         }
         let is_mds = shards::control::peek(path).is_some_and(|control| control["service"] == "mds");
         let (cluster, recorded) =
@@ -36,55 +40,59 @@ impl Directory {
 /// Migrates the `named` directories, or else those of the cluster that this host lists.
 pub fn upgrade(context: &Context, named: &[PathBuf]) -> Outcome {
     let cluster = context.cluster()?;
-    let (mut dirs, mut unreadable) = (Vec::new(), Vec::new());
-    for path in &if named.is_empty() { services::noted(context)? } else { named.to_vec() } {
+    let paths = if named.is_empty() { services::noted(context)? } else { named.to_vec() };
+    let (mut dirs, mut unreadable, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for path in paths.iter().filter(|path| seen.insert(services::real_name(path))) {
         match Directory::read(path) {
             Ok(dir) if dir.cluster == cluster => dirs.push(dir),
-            // A dead disk must not keep the host's other servers down.
-            Err(why) if named.is_empty() => unreadable.push(why),
             Ok(_) if named.is_empty() => {}
-            Ok(dir) => {
-                let (path, other) = (path.display(), dir.cluster);
+            Ok(Directory { cluster: other, .. }) => {
+                let path = path.display();
                 return Err(format!(
                     "{path} belongs to cluster '{other}', not to '{cluster}'. Nothing was changed"
                 ));
             }
-            Err(why) => return Err(why),
+            // A dead disk must not keep the host's other servers down.
+            Err(why) => unreadable.push(why),
         }
     }
     if dirs.is_empty() && unreadable.is_empty() {
-        context.say(&format!(
-            "{} lists no server of cluster '{cluster}'. If this host has some, name their directories.",
+        return Err(format!(
+            "{} lists no server of cluster '{cluster}': check that name, or name the directories. A host without servers \
+             needs no migration",
             context.etc.join(services::FILE).display()
         ));
     }
-    migrate(context, &dirs)?;
-    if !unreadable.is_empty() {
-        return Err(format!(
-            "not migrated: {}. Repeat the command when they can be read",
-            unreadable.join("; ")
-        ));
-    }
-    if !dirs.is_empty() {
-        context.say(&format!(
-            "{} of cluster '{cluster}' can run this release. When all hosts are migrated, start the servers, and run \
-             'pstorage -c {cluster} upgrade --finalize'.",
-            plural(dirs.len(), "server")
-        ));
-    }
+    let is_running = migrate(context, &dirs)?;
     let facts = |dir: &Directory| json!({"path": dir.path, "found_level": dir.recorded.level, "migrated": dir.is_old()});
-    context.tell_json(json!({"directories": dirs.iter().map(facts).collect::<Vec<_>>()}))
+    context.tell_json(
+        json!({"directories": dirs.iter().map(facts).collect::<Vec<_>>(), "unreadable": unreadable}),
+    )?;
+    if !unreadable.is_empty() {
+        return Err(format!("not migrated: {}. Correct that, and repeat the command", unreadable.join("; ")));
+    }
+    context.say(&match dirs.iter().filter(|dir| dir.is_old()).count() {
+        0 => "Nothing needs a migration.".into(),
+        count if is_running => format!("{} can be started now.", plural(count, "server")),
+        count => format!(
+            "{} can run this release. When all hosts are migrated, start the servers, and run 'pstorage -c {cluster} \
+             upgrade --finalize'.",
+            plural(count, "server")
+        ),
+    });
+    Ok(())
 }
 
 /// For `local up`. A directory that can't be read is left to its server, which says why.
 pub fn migrate_if_old(context: &Context, paths: impl Iterator<Item = PathBuf>) -> Outcome {
-    migrate(context, &paths.filter_map(|path| Directory::read(&path).ok()).collect::<Vec<_>>())
+    migrate(context, &paths.filter_map(|path| Directory::read(&path).ok()).collect::<Vec<_>>()).map(drop)
 }
 
-fn migrate(context: &Context, dirs: &[Directory]) -> Outcome {
+/// Returns whether it has met metadata servers that are migrated and run already.
+fn migrate(context: &Context, dirs: &[Directory]) -> Outcome<bool> {
     let mut old: Vec<&Directory> = dirs.iter().filter(|dir| dir.is_old()).collect();
     if old.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
     let cluster = context.cluster()?;
     let running = |what: String| {
@@ -109,7 +117,7 @@ fn migrate(context: &Context, dirs: &[Directory]) -> Outcome {
         let (from, to) = (dir.recorded.level, FeatureLevel::OLDEST);
         context.say(&format!("{}: migrated from feature level {from} to {to}", dir.path.display()));
     }
-    Ok(())
+    Ok(of_quorum.is_some())
 }
 
 /// The cluster's identity, if metadata servers on other hosts are migrated and run already. Fails if an old one may run:
