@@ -2,7 +2,7 @@
 
 use crate::catalog::Collection::{self, Snapshots, Volumes};
 use crate::catalog::{Attachment, Catalog, Item, Kind, Record, id_of, is_id};
-use crate::driver::{InProgress, CallGuard};
+use crate::driver::{CallGuard, InProgress};
 use crate::keys::Keys;
 use crate::messages::*;
 use crate::request::{self, Access, missing, required};
