@@ -339,8 +339,8 @@ impl Session {
                 // Until it is elected, the others name the lost one, or none.
                 let is_new = master.is_some() && master != self.followed;
                 let is_long = self.route.is_long_search(io.now()) && master.is_none();
-                let patience = if is_long { ASK_AGAIN_IN_LONG_SEARCH } else { ASK_AGAIN };
-                if !self.registered && !is_new && self.hurried == 0 && self.refusals < patience {
+                let allowed = if is_long { ASK_AGAIN_IN_LONG_SEARCH } else { ASK_AGAIN };
+                if !self.registered && !is_new && self.hurried == 0 && self.refusals < allowed {
                     self.refusals += 1;
                     self.asked_at.clear();
                     self.retry_at = io.now().after(RETRY_EVERY);

@@ -2,7 +2,8 @@
 //! reads ([`super::queries`]).
 //!
 //! Refresh (a client could not use a chunk) is part of every fail-over: it only waits for its commit if the master has
-//! noticed the failure itself, and at most [`SECOND_CHECK`] longer if only the client has.
+//! noticed the failure itself, and [`SECOND_CHECK`] longer if only the client has. If a single replica would be left, it
+//! can wait for the seconds in which the lost one [may yet return](may_yet_return).
 
 use super::Master;
 use super::admission::{LONG_WORK, Stop, Wait};
@@ -382,9 +383,8 @@ impl Master {
         };
         let failed = view.in_sync().filter(|cs| suspects(*cs) && servers.fitness(*cs).fails_chunk(chunk));
         let failed: Vec<CsId> = failed.collect();
-        let is_undecided = may_yet_return(&view, &failed, servers);
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
-        let change = leave_out(&view, failed, servers, || &[]);
+        let change = leave_out(&view, failed.clone(), servers, || &[]);
         if let Some(change) = change.filter(|_| !self.registry.is_old_copy()) {
             return self.sets.ask(requester, vec![chunk], vec![change]);
         }
@@ -397,8 +397,8 @@ impl Master {
         if complains && !deadline.is_over(now) {
             return self.waiting.park(requester, request, deadline, SECOND_CHECK, Awaits::Peers, cx);
         }
-        // That ends within seconds. With the old map, the client would learn of it only after its next pause.
-        if is_undecided {
+        // This wait ends within seconds. With the old map, the client would learn of that only after its next pause.
+        if may_yet_return(&view, &failed, servers) {
             return self.waiting.park(requester, request, Deadline::Fresh, SECOND_CHECK, Awaits::Peers, cx);
         }
         self.read(requester, Request::Mds(request), deadline, cx);
