@@ -6,7 +6,7 @@ use crate::volumed::{Daemon, Nbd, cluster, create};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOSTS: [(&str, &str); 2] =
@@ -85,6 +85,36 @@ impl<'a> Host<'a> {
         fs::remove_file(status).unwrap();
         self.call("web", disk, "release")
     }
+
+    /// The same by `virsh save`, which writes this file.
+    fn save_to(&self, disk: &str, image: &str) {
+        write_image(image);
+        self.save(disk).ok();
+        fs::remove_file(self.file("var/lib/libvirt/qemu/save/web.save")).unwrap();
+    }
+
+    /// How `started` answers if libvirt has this job, and has paused the guest for this reason.
+    fn try_start(&self, disk: &str, job: &str, reason: &str) -> Ended {
+        self.calls("web", disk, &["start"]);
+        let status = self.file("run/libvirt/qemu/web.xml");
+        let text =
+            format!("<domstatus state='paused' reason='{reason}'>\n  <job type='none' async='{job}'/>\n");
+        fs::write(&status, text).unwrap();
+        let answer = self.call("web", disk, "started");
+        fs::remove_file(status).unwrap();
+        self.calls("web", disk, &["stopped", "release"]);
+        answer
+    }
+}
+
+fn write_image(path: &str) {
+    fs::write(path, format!("{:4096}", "LibvirtQemudSave<uuid>uuid-web</uuid>")).unwrap();
+}
+
+/// The hook takes the test for libvirt, which has the image open that it restores.
+fn with_open<T>(image: &str, restore: impl FnOnce() -> T) -> T {
+    let _open = fs::File::open(image).unwrap();
+    restore()
 }
 
 /// Two hosts, and the element of `/disk` on each. `None`: hosts can't have names of their own here.
@@ -160,10 +190,10 @@ fn a_guest_that_has_lost_its_disk_gets_it_back_neither_by_a_migration_nor_by_a_s
 fn a_saved_guest_is_restored_only_onto_the_disk_that_it_has_left() {
     let c = cluster("hook-saves", "1");
     let Some([(a, at_a), (b, at_b)]) = hosts(&c) else { return };
+    let (earlier, last) = (c.dir.path("earlier.state"), c.dir.path("last.state"));
     drop(a.run(&at_a, &[]));
+    write_image(&earlier);
     a.save(&at_a).ok();
-    let image = c.dir.path("web.state");
-    fs::write(&image, format!("{:4096}", "LibvirtQemudSave<uuid>uuid-web</uuid>")).unwrap();
     c.admin(&["snapshot", "create", "/disk", "nightly"]);
     // QEMU fails after it has opened the disk.
     a.calls("web", &at_a, &["restore", "start"]);
@@ -172,15 +202,14 @@ fn a_saved_guest_is_restored_only_onto_the_disk_that_it_has_left() {
     a.try_restore("web", &at_a).ok();
     a.try_restore("other", &at_a).refused(&["/disk", "other was saved"]);
 
-    drop(b.run(&at_b, &["restore"]));
+    drop(with_open(&earlier, || b.run(&at_b, &["restore"])));
+    write_image(&last);
     b.save(&at_b).ok();
     a.try_restore("web", &at_a).refused(&["/disk", "--force-boot web", "allow-resume /disk"]);
     b.try_restore("web", &at_b).ok();
-    // libvirt has the image open that it restores, here an earlier one.
     fs::remove_file(b.file("var/lib/libvirt/qemu/save/web.save")).unwrap();
-    let earlier = fs::File::open(image).unwrap();
-    b.try_restore("web", &at_b).refused(&["/disk"]);
-    drop(earlier);
+    with_open(&earlier, || b.try_restore("web", &at_b)).refused(&["/disk"]);
+    let _last = fs::File::open(last).unwrap();
     b.try_restore("web", &at_b).ok();
     c.admin(&["snapshot", "rollback", "/disk", "nightly"]);
     b.try_restore("web", &at_b).refused(&["/disk"]);
@@ -188,6 +217,75 @@ fn a_saved_guest_is_restored_only_onto_the_disk_that_it_has_left() {
     drop(a.run(&at_a, &["restore"]));
     a.calls("web", &at_a, &["stopped", "release"]);
     b.try_restore("web", &at_b).refused(&["/disk"]);
+}
+
+#[test]
+fn an_earlier_save_is_refused_also_as_a_copy_and_through_libvirts_helper() {
+    let c = cluster("hook-copies", "1");
+    let Some([(a, disk), _]) = hosts(&c) else { return };
+    let (earlier, last) = (c.dir.path("earlier.state"), c.dir.path("last.state"));
+    drop(a.run(&disk, &[]));
+    a.save_to(&disk, &earlier);
+    drop(with_open(&earlier, || a.run(&disk, &["restore"])));
+    a.save_to(&disk, &last);
+
+    let through_helper = |image: &str| {
+        let mut helper =
+            Command::new("sleep").arg("600").stdin(fs::File::open(image).unwrap()).spawn().unwrap();
+        let answer = a.try_restore("web", &disk);
+        helper.kill().and_then(|()| helper.wait()).unwrap();
+        answer
+    };
+    through_helper(&earlier).refused(&["/disk was used"]);
+    through_helper(&last).ok();
+    a.try_restore("web", &disk).refused(&["can't be read", "allow-resume /disk"]);
+
+    let copied_at = SystemTime::now() + Duration::from_secs(10);
+    fs::File::open(&earlier).unwrap().set_modified(copied_at).unwrap();
+    with_open(&earlier, || a.try_restore("web", &disk)).refused(&["cp -p", "allow-resume /disk"]);
+    fs::write(a.file("var/lib/libvirt/qemu/save/web.save"), "").unwrap();
+    with_open(&earlier, || a.try_restore("web", &disk)).refused(&["cp -p"]);
+    with_open(&last, || a.try_restore("web", &disk)).ok();
+    c.admin(&["volume", "allow-resume", "/disk"]);
+    with_open(&earlier, || a.try_restore("web", &disk)).ok();
+}
+
+#[test]
+fn a_revert_to_a_snapshot_without_the_disk_is_refused() {
+    let c = cluster("hook-revert", "1");
+    create(&c, "disk");
+    let a = Host::start(&c, 0);
+    let element = |file: &Path| {
+        format!("<disk type='file'><source file='{}'/><target dev='vda'/></disk>", file.display())
+    };
+    let disk = element(&c.mnt("disk"));
+    fs::create_dir_all(a.file("var/lib/libvirt/qemu/snapshot/web")).unwrap();
+    let snapshot = |name: &str, memory: &str, location: &str, disk: &str| {
+        let xml = format!(
+            "<!-- WARNING -->\n<domainsnapshot><name>{name}</name><memory snapshot='{memory}'/>
+               <disks><disk name='vda' snapshot='{location}'><driver type='qcow2'/></disk></disks>
+               <domain type='kvm'><name>web</name><uuid>uuid-web</uuid><devices>{disk}</devices></domain>
+               <active>1</active></domainsnapshot>"
+        );
+        fs::write(a.file(&format!("var/lib/libvirt/qemu/snapshot/web/{name}.xml")), xml).unwrap();
+    };
+    let revert = || a.try_start(&disk, "snapshot", "migration");
+
+    snapshot("whole", "external", "external", &disk);
+    snapshot("no-memory", "no", "no", &disk);
+    snapshot("on-overlay", "external", "no", &element(Path::new("/srv/overlay")));
+    revert().ok();
+
+    snapshot("only-memory", "external", "no", &disk);
+    revert().refused(&["memory without /disk", "allow-resume /disk"]);
+    // A boot, a revert that loads no external memory, and a migration.
+    for (job, reason) in [("start", "user"), ("snapshot", "user"), ("migration in", "migration")] {
+        a.try_start(&disk, job, reason).ok();
+    }
+    c.admin(&["volume", "allow-resume", "/disk"]);
+    revert().ok();
+    write_synced(&c.mnt("disk"), &[1; 512]);
+    revert().refused(&["memory without /disk"]);
 }
 
 #[test]

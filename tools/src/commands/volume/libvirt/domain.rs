@@ -121,6 +121,11 @@ impl Domain {
         &self.devices.disks
     }
 
+    /// The file or the socket of the disk at this place in the guest.
+    pub fn source_of(&self, target: &str) -> Option<(Option<&Path>, Option<Endpoint>)> {
+        self.disks().iter().find(|disk| disk.target() == target).map(|disk| (disk.file(), disk.endpoint()))
+    }
+
     pub fn entry_of(&self, socket: &Path) -> Option<&Entry> {
         self.metadata.pstorage.all.iter().find(|entry| entry.socket == socket)
     }

@@ -13,7 +13,7 @@ use super::disks::{Daemon, Wanted, Way, Written};
 use super::domain::Domain;
 use super::places::Places;
 use super::saves::{self, Image, LastSave, Save, Verdict, VolumeState};
-use super::{image, owners};
+use super::{image, owners, reverts};
 use crate::{Context, Outcome};
 use admin::mds_link::MdsLink;
 use clap::Args;
@@ -60,6 +60,8 @@ enum Stage {
     Refused(String),
     /// Its guest has not run yet.
     Starts(Option<Restore>),
+    /// The same for a start that may be a revert, with why that must not go on.
+    MayRevert(String),
     /// The same for the target of a migration.
     Arrives,
     Runs(Run),
@@ -70,6 +72,7 @@ struct Run {
     /// The first generation of each disk on NBD or ublk, by [`key_of`]. It lasts for as long as the guest has the disk.
     generations: BTreeMap<String, u64>,
     started_at: Option<SystemTime>,
+    stopped_at: Option<SystemTime>,
     has_arrived: bool,
     is_saved: bool,
 }
@@ -168,7 +171,10 @@ impl Call {
     }
 
     fn check_save(&self) -> Outcome<Restore> {
-        let is_managed = self.places.has_managed_save(&self.domain.name);
+        let managed_at = self.places.managed_save_at(&self.domain.name);
+        let written_at = image::written_at(&self.domain.uuid).or(managed_at);
+        // `virsh restore` takes another file even if there is a managed save.
+        let is_managed = managed_at.is_some() && written_at == managed_at;
         let seen = self.places.save(&self.domain.uuid);
         let mut restore = Restore::default();
         // A guest that was saved before the hook was installed has left no note.
@@ -176,7 +182,7 @@ impl Call {
             let last = seen.read::<LastSave>();
             let id = is_managed.then(|| last.as_ref().map_or(0, |last| last.save.id));
             let failure = last.and_then(|last| last.failure);
-            let image = Image { id, written_at: image::written_at(&self.domain.uuid), failure };
+            let image = Image { id, written_at, failure };
             for disk in &self.written {
                 match saves::check(disk, &self.domain, &image)? {
                     Verdict::Unchanged(save, state) => {
@@ -243,7 +249,13 @@ impl Call {
         for disk in self.written.iter().filter(|disk| allowed.contains(&key_of(disk.cluster(), &disk.path))) {
             disk.expect_restored_guest()?;
         }
-        restore.map_or(Ok(()), |restore| self.enter(&Stage::Starts(Some(restore))))
+        match restore {
+            Some(restore) => self.enter(&Stage::Starts(Some(restore))),
+            None if is_incoming => Ok(()),
+            // Only `started` can tell a revert from a boot, but by then QEMU has ended an allowance by opening the disk.
+            None => reverts::obstacle(&self.places, &self.domain, &self.written)
+                .map_or(Ok(()), |why| self.enter(&Stage::MayRevert(why))),
+        }
     }
 
     fn on_mounts(&self) -> impl Iterator<Item = &Written> {
@@ -270,9 +282,14 @@ impl Call {
         Ok(wanted.options(Some(self.places.domain(&self.domain.name)), self.domain.user()))
     }
 
-    /// Ends a restore if a disk was written between the check and QEMU's opening of it. The guest has not run yet.
+    /// Ends a restore if a disk was written between the check and QEMU's opening of it, and a revert that leaves out a
+    /// disk. The guest has not run yet.
     fn check_again(&self) -> Outcome {
-        let Stage::Starts(Some(Restore { checked, .. })) = self.stage() else { return Ok(()) };
+        let checked = match self.stage() {
+            Stage::Starts(Some(restore)) => restore.checked,
+            Stage::MayRevert(why) if self.places.is_being_reverted(&self.domain.name) => return Err(why),
+            _ => return Ok(()),
+        };
         for disk in &self.written {
             let Some(then) = checked.get(&key_of(disk.cluster(), &disk.path)) else { continue };
             let (mut link, file) = disk.find()?;
@@ -295,15 +312,16 @@ impl Call {
             generations
                 .insert(key_of(disk.cluster(), &disk.path), saves::ownership(&mut link, file)?.first.0);
         }
-        self.enter(&Stage::Runs(Run { generations, started_at, has_arrived, is_saved: false }))
+        self.enter(&Stage::Runs(Run { generations, started_at, has_arrived, ..Run::default() }))
     }
 
     fn stopped(&self) -> Outcome {
         let is_saved = self.places.is_being_saved(&self.domain.name);
+        let stopped_at = Some(SystemTime::now());
         match self.stage() {
-            Stage::Runs(run) => self.enter(&Stage::Runs(Run { is_saved, ..run })),
+            Stage::Runs(run) => self.enter(&Stage::Runs(Run { is_saved, stopped_at, ..run })),
             // It has run since before the hook was installed.
-            Stage::Unknown => self.enter(&Stage::Runs(Run { is_saved, ..Run::default() })),
+            Stage::Unknown => self.enter(&Stage::Runs(Run { is_saved, stopped_at, ..Run::default() })),
             _ => Ok(()),
         }
     }
@@ -314,8 +332,10 @@ impl Call {
         let is_announced = matches!(stage, Stage::Arrives | Stage::Runs(Run { has_arrived: true, .. }));
         let mut results = Vec::new();
         let (save, generations) = match stage {
-            Stage::Runs(Run { generations, started_at, is_saved, .. }) if is_saved || reason == "saved" => {
-                (Some(Save::new(&self.domain, started_at)), generations)
+            Stage::Runs(Run { generations, started_at, stopped_at, is_saved, .. })
+                if is_saved || reason == "saved" =>
+            {
+                (Some(Save::new(&self.domain, started_at, stopped_at)), generations)
             }
             // The restore has failed. QEMU may have opened the disks, and the next attempt must not count that.
             Stage::Starts(Some(Restore { save, allowed, .. }))

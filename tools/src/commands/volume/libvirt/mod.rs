@@ -9,6 +9,7 @@
 //! | [`owners`] | whether a guest may have its disks here |
 //! | [`saves`] | whether a saved guest's disks have changed |
 //! | [`image`] | which of a guest's saves is restored |
+//! | [`reverts`] | whether a snapshot of libvirt has left out a disk |
 //! | [`places`] | the files of libvirt, and those of the hook |
 
 mod disks;
@@ -17,6 +18,7 @@ mod hook;
 mod image;
 mod owners;
 mod places;
+mod reverts;
 mod saves;
 
 pub use hook::{Hook, hook};

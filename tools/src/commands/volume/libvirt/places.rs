@@ -60,12 +60,30 @@ impl Places {
 
     /// Before libvirt 10.5 no argument of the hook tells a save. The domain's job does, until the call `stopped`.
     pub fn is_being_saved(&self, name: &str) -> bool {
-        let status = fs::read_to_string(self.status(name)).unwrap_or_default();
-        status.lines().any(|line| line.starts_with("  <job ") && line.contains(" async='save'"))
+        self.status_has(name, "  <job ", " async='save'")
     }
 
-    pub fn has_managed_save(&self, name: &str) -> bool {
-        self.root.join(format!("var/lib/libvirt/qemu/save/{name}.save")).exists()
+    /// At the call `started`: whether QEMU has loaded the memory of an external snapshot. Its guest has not run yet.
+    pub fn is_being_reverted(&self, name: &str) -> bool {
+        self.status_has(name, "  <job ", " async='snapshot'")
+            && self.status_has(name, "<domstatus ", " reason='migration'")
+    }
+
+    fn status_has(&self, name: &str, element: &str, attribute: &str) -> bool {
+        let status = fs::read_to_string(self.status(name)).unwrap_or_default();
+        status.lines().any(|line| line.starts_with(element) && line.contains(attribute))
+    }
+
+    /// libvirt's records of the domain's snapshots.
+    pub fn snapshots(&self, name: &str) -> impl Iterator<Item = PathBuf> {
+        let entries = fs::read_dir(self.root.join("var/lib/libvirt/qemu/snapshot").join(name));
+        let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "xml"))
+    }
+
+    /// When the file of its managed save was written.
+    pub fn managed_save_at(&self, name: &str) -> Option<SystemTime> {
+        fs::metadata(self.root.join(format!("var/lib/libvirt/qemu/save/{name}.save"))).ok()?.modified().ok()
     }
 
     pub fn defined_at(&self, name: &str) -> Option<SystemTime> {

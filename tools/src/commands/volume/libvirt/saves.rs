@@ -13,7 +13,7 @@ use admin::operations::{self, listing};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use wire::ask;
 use wire::mds_api::{ANNOUNCEMENT_LASTS, OwnerAction, Ownership};
 use wire::{FileId, Status};
@@ -21,6 +21,10 @@ use wire::{FileId, Status};
 const NOTE_XATTR: &str = "pstorage.saved";
 /// Of a directory, a rollback looks at so many volumes.
 const MAX_VOLUMES_ASKED: u32 = 100;
+/// libvirt ends QEMU between its last write to an image and the call `stopped`.
+const QEMU_ENDS_WITHIN: Duration = Duration::from_secs(120);
+/// How far the clock of the server that stores an image may be ahead.
+const MAX_CLOCK_LEAD: Duration = Duration::from_secs(2);
 const SECTORS_WRITTEN_COLUMN: usize = 6;
 const SECTORS_DISCARDED_COLUMN: usize = 13;
 
@@ -33,6 +37,8 @@ pub struct Save {
     pub id: u64,
     /// When the guest had started. An image from before is that of an earlier save.
     started_at: Option<SystemTime>,
+    /// When its QEMU had ended. An image from later is a copy, perhaps of an earlier save.
+    stopped_at: Option<SystemTime>,
 }
 
 /// The last save on this host.
@@ -46,6 +52,7 @@ pub struct LastSave {
 
 /// What is known of the save that libvirt restores.
 pub struct Image {
+    /// Only a managed save has one.
     pub id: Option<u64>,
     pub written_at: Option<SystemTime>,
     /// See [`LastSave::failure`].
@@ -53,7 +60,7 @@ pub struct Image {
 }
 
 impl Save {
-    pub fn new(domain: &Domain, started_at: Option<SystemTime>) -> Save {
+    pub fn new(domain: &Domain, started_at: Option<SystemTime>, stopped_at: Option<SystemTime>) -> Save {
         let id = u64::from_ne_bytes(shards::host::random_bytes());
         Save {
             uuid: domain.uuid.clone(),
@@ -61,6 +68,7 @@ impl Save {
             host: shards::host::host_name(),
             id,
             started_at,
+            stopped_at,
         }
     }
 
@@ -68,6 +76,15 @@ impl Save {
         let is_earlier =
             image.written_at.zip(self.started_at).is_some_and(|(written, started)| written < started);
         self.uuid == domain.uuid && image.id.is_none_or(|id| id == self.id) && !is_earlier
+    }
+
+    /// Why a file of `virsh save` may be that of another save, although it is not older than this one's run.
+    fn doubt_about(&self, image: &Image) -> Option<&'static str> {
+        let stopped_at = self.stopped_at.filter(|_| image.id.is_none())?;
+        let Some(written_at) = image.written_at else { return Some("can't be read by the hook") };
+        let is_of_then =
+            stopped_at <= written_at + QEMU_ENDS_WITHIN && written_at <= stopped_at + MAX_CLOCK_LEAD;
+        (!is_of_then).then_some("lacks the modification time of the last one, which 'cp -p' keeps")
     }
 }
 
@@ -214,8 +231,12 @@ pub fn check(disk: &Written, domain: &Domain, image: &Image) -> Outcome<Verdict>
     let why = match read(&mut link, file)? {
         Some(note) if note.allows_any(&now) => return Ok(Verdict::Allowed),
         Some(Note { save: Some(save), target, state }) if save.has_made(image, domain) => {
+            // The daemon fences a vhost-user guest of an earlier save by itself.
+            let doubt = save.doubt_about(image).filter(|_| disk.way != Way::VhostUser);
             if target != disk.target {
                 format!("was {target} and not {} when {name} was saved", disk.target)
+            } else if let Some(doubt) = doubt {
+                format!("may have changed, because the file of this save of {name} {doubt}")
             } else if state.is_unchanged_at(&now) {
                 return Ok(Verdict::Unchanged(save, now));
             } else {
