@@ -97,7 +97,8 @@ fn an_open_image_shows_its_space_and_only_discards_drop_its_chunks() {
     zero(FallocateFlags::ZERO_RANGE, 0, 100 * MIB);
     shows("a file with chunks takes a block", 4096);
     (0..100).for_each(|piece| zero(FallocateFlags::PUNCH_HOLE, piece * MIB, MIB));
-    shows("the chunks are dropped", 0);
+    await_used_bytes(&Mount::new(&c, "other", &[]).file("image"), 0);
+    shows("a file with a writer takes a block", 4096);
 }
 
 #[test]
@@ -112,6 +113,20 @@ pages[0] = 1; print(os.lseek(fd, 0, os.SEEK_HOLE) >> 12)";
     let line = format!("{} -c \"$0\"", python.command("python3"));
     let found = run_command(Command::new("sh").args(["-c", &line, script]).current_dir(c.mnt("")));
     assert_eq!(found.ok(), "17920\n17922\n1\n");
+}
+
+#[test]
+fn tar_keeps_a_file_whose_only_data_is_in_mapped_pages() {
+    let Ok(python) = Debian::with(&["python3"]) else { return skipped("there is no Python") };
+    let c = small("mapped-tar");
+    let script = "import mmap, os
+open('file', 'w').truncate(8 << 20); os.stat('file')
+fd = os.open('file', os.O_RDWR); pages = mmap.mmap(fd, 0); os.close(fd)
+pages[5 << 20:(5 << 20) + 6] = b'marker'
+print(os.popen('tar -cS file | tar -xO').read().find('marker') >> 20)";
+    let line = format!("{} -c \"$0\"", python.command("python3"));
+    let found = run_command(Command::new("sh").args(["-c", &line, script]).current_dir(c.mnt("")));
+    assert_eq!(found.ok(), "5\n");
 }
 
 #[test]

@@ -290,7 +290,9 @@ impl File {
         let ctime_ns =
             self.size.dirty_mtime().map_or(self.attr.ctime_ns, |mtime| self.attr.ctime_ns.max(mtime));
         // If the MDS knows of no data yet: GNU tar takes a file without any blocks for a hole, and does not read it.
-        let least_bytes = if self.size.is_dirty() { BLOCK_BYTES as u64 } else { 0 };
+        // A writer's only data may be in mapped pages, of which this client knows nothing either.
+        let may_have_data = self.size.is_dirty() || self.users.has_writers() && self.size.bytes() > 0;
+        let least_bytes = if may_have_data { BLOCK_BYTES as u64 } else { 0 };
         let allocated_bytes = self.attr.allocated_bytes.max(least_bytes);
         let (size_bytes, mtime_ns) = (self.size.bytes(), self.size.mtime_ns());
         FileAttr { size_bytes, allocated_bytes, mtime_ns, ctime_ns, ..self.attr.clone() }
