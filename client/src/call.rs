@@ -467,6 +467,8 @@ pub enum HandoverCall {
     OpenIfAnnounced { file: FileId, yields: Yields, done: Done<OpenFile> },
     /// Stands by as the announced target of a migration that began in this generation, with [`Yields::ToTarget`].
     OpenAsTarget { file: FileId, since: wire::mds_api::Generation, done: Done<OpenFile> },
+    /// For a guest that only reads: the file is lost if somebody changes it between two read leases.
+    Pin { file: FileId, done: Done<()> },
 }
 
 /// When the writers of a file let another host take the lease.
@@ -488,7 +490,7 @@ impl HandoverCall {
             | HandoverCall::OpenAlone { done, .. }
             | HandoverCall::OpenIfAnnounced { done, .. }
             | HandoverCall::OpenAsTarget { done, .. } => done(Err(why)),
-            HandoverCall::Set { done, .. } => done(Err(why)),
+            HandoverCall::Set { done, .. } | HandoverCall::Pin { done, .. } => done(Err(why)),
             HandoverCall::IsOwned { done, .. } => done(Err(why)),
         }
     }

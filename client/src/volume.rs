@@ -221,6 +221,11 @@ impl Volume {
     fn open_with_lease(&self, open: &mut Option<File>) -> Result<()> {
         let mode = if self.inner.is_read_only { LeaseMode::Read } else { LeaseMode::Write };
         let file = self.inner.cluster.open_id(self.inner.file, mode)?;
+        if self.inner.is_read_only {
+            let handle = file.handle();
+            let pin = |done| Call::Handover(HandoverCall::Pin { file: handle.file, done });
+            self.inner.cluster.call(|done| handle.asks(pin(done)))?;
+        }
         self.hold(open, file)
     }
 

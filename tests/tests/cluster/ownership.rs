@@ -98,6 +98,35 @@ fn a_paused_guest_keeps_its_disk_also_through_snapshots_and_restarts_of_its_serv
 }
 
 #[test]
+fn a_read_only_guest_outlasts_its_lease_unless_somebody_has_written_meanwhile() {
+    let c = cluster("owner-reader", 2000);
+    let server = Server::start(&c, "sock", &["--read-only"]);
+    let mut driver = server.connect();
+    let without_lease = |meanwhile: &dyn Fn()| {
+        server.process.signal("-STOP");
+        wait_until("the lease has ended", TIMEOUT, || {
+            c.json(&["volume", "list", "/disk"])["totals"]["in_use"] == 0
+        });
+        meanwhile();
+        server.process.signal("-CONT");
+    };
+    assert!(read(&mut driver.queues[0], 0, BLOCK) == [0; BLOCK]);
+    without_lease(&|| _ = c.admin(&["snapshot", "create", "/disk", "meanwhile"]));
+    assert!(read(&mut driver.queues[0], 0, BLOCK) == [0; BLOCK]);
+
+    without_lease(&|| {
+        let disk = File::options().write(true).open(c.mnt("disk")).expect("opened");
+        disk.write_all_at(&[1; BLOCK], 0).and_then(|()| disk.sync_all()).expect("written");
+    });
+    driver.queues[0].ring.read(0, 0, BLOCK);
+    driver.queues[0].kick();
+    wait_until("the server fences the guest", TIMEOUT, || {
+        assert_eq!(driver.queues[0].ring.next_used(), None, "the guest has continued");
+        fs::read_to_string(server.socket.with_extension("log")).unwrap().contains("vhost_guest_fenced")
+    });
+}
+
+#[test]
 fn a_guest_is_fenced_for_good_if_its_disk_has_changed_while_it_had_no_server() {
     let c = cluster("owner-fenced", 2000);
     let write_elsewhere = |c: &Cluster| {

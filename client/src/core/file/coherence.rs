@@ -5,7 +5,7 @@
 
 use shards::Timestamp;
 use std::time::Duration;
-use wire::LeaseId;
+use wire::{ClusterId, LeaseId};
 
 pub const SHARED_READ_LIFE: Duration = Duration::from_secs(1);
 
@@ -30,6 +30,8 @@ pub struct Coherence {
     checked_at: Timestamp,
     /// Another host may have written to the file before the lease was granted, and no `open` has been told yet.
     may_have_changed: bool,
+    /// A guest that only reads relies on `version`, which this cluster has named. A recovery changes both.
+    pinned_in: Option<ClusterId>,
 }
 
 impl Coherence {
@@ -64,6 +66,19 @@ impl Coherence {
 
     pub fn set_version(&mut self, version: LeaseId) {
         self.version = version;
+    }
+
+    pub fn pin(&mut self, cluster: Option<ClusterId>) {
+        self.pinned_in = cluster;
+    }
+
+    /// The version is now one of this cluster.
+    pub fn move_pin(&mut self, cluster: Option<ClusterId>) {
+        self.pinned_in = self.pinned_in.and(cluster);
+    }
+
+    pub fn is_pinned_in(&self, cluster: Option<ClusterId>) -> bool {
+        self.pinned_in.is_some() && self.pinned_in == cluster
     }
 
     pub fn checked_at(&self) -> Timestamp {

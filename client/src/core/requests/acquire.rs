@@ -149,7 +149,13 @@ impl Acquire {
         }
         // The MDS checks a reclaimed lease by itself.
         let is_unchanged = self.reclaim != LeaseId(0) || opened.written_by == f.coherence.version();
-        if !cx.locks.survive(file, has_lease, is_unchanged, cx.session.cluster_info().id) {
+        let cluster = cx.session.cluster_info().id;
+        let has_pinned_reader = f.users.has_readers() && f.coherence.is_pinned_in(cluster);
+        if self.mode == LeaseMode::Read && has_pinned_reader && !is_unchanged && !f.lease().is_lost() {
+            loss::lose(cx, file, "another host has written to it while its guest had no lease");
+            return task.sleep(cx, ASK_AGAIN, Wait::Retry);
+        }
+        if !cx.locks.survive(file, has_lease, is_unchanged, cluster) {
             loss::lose(cx, file, "another host could write to it when its locks had ended");
             return task.sleep(cx, ASK_AGAIN, Wait::Retry);
         }
@@ -221,6 +227,7 @@ impl Acquire {
             );
         }
         f.coherence.set_version(version);
+        f.coherence.move_pin(cx.session.cluster_info().id);
         f.coherence.set_checked_at(self.asked);
         if f.changes.is_paused() {
             f.forks.plan();

@@ -45,6 +45,10 @@ pub fn route(cx: &mut Context, call: HandoverCall) {
             cx.files.update_record(file);
             done(set);
         }
+        HandoverCall::Pin { file, done } => {
+            let cluster = cx.session.cluster_info().id;
+            done(cx.files.usable(file).map(|f| f.coherence.pin(cluster)))
+        }
         HandoverCall::IsOwned { file, done } => {
             done(cx.files.usable(file).map(|f| f.handover.allows(Need::Change)))
         }
