@@ -151,6 +151,31 @@ fn as_user<T: Send>(user: u32, group: u32, run: impl FnOnce() -> T + Send) -> T 
 }
 
 #[test]
+fn a_snapshot_does_not_show_other_users_a_file_that_was_made_private() {
+    let c = small("private-snapshots");
+    shell(
+        &c.mnt(""),
+        "umask 022; mkdir files tree acl; for d in *; do echo x > $d/file; done; chown 44 tree",
+    );
+    sys::setxattr(c.mnt("acl"), ACCESS, &acl([7, 5, 0, 5, 0]), XattrFlags::empty()).expect("set");
+    for path in ["/files/file", "/tree", "/acl/file"] {
+        c.admin(&["snapshot", "create", path, "s"]);
+    }
+    let top = File::open(c.mnt("")).expect("opened");
+    let opens = |name: &str, user| {
+        as_user(user, user, || sys::openat(&top, name, OFlags::RDONLY, Mode::empty()).map(drop))
+    };
+    let of_files = ["files/.snapshots/file@s", "acl/.snapshots/file@s"];
+    assert_eq!(of_files.map(|name| opens(name, 33)), [Ok(()); 2]);
+    shell(&c.mnt(""), "chmod 600 */file");
+    for name in of_files.into_iter().chain(["tree/.snapshots/s/file"]) {
+        wait_until(name, Duration::from_secs(20), || opens(name, 33) == Err(Errno::ACCESS));
+        assert_eq!(opens(name, 0), Ok(()));
+    }
+    assert_eq!(opens("tree/.snapshots/s/file", 44), Ok(()));
+}
+
+#[test]
 fn acls_decide_on_all_hosts_and_default_ones_replace_the_umask() {
     let c = small_with_writeback("acl");
     let other = Mount::new(&c, "other", &[]);

@@ -12,6 +12,8 @@ use wire::{FileId, Status};
 
 /// Ids of inodes stay below 2^53, and a mount's own files begin at 2^63.
 const VIEW: u64 = 1 << 62;
+/// Of the snapshots of files in a view, so many are compared with their files.
+const MAX_COMPARED: usize = 4096;
 
 /// The directory of a view; any other id as it is.
 pub(super) fn behind_view(file: FileId) -> FileId {
@@ -53,6 +55,23 @@ fn owners_shown_in(state: &State, directory: FileId) -> impl Iterator<Item = Fil
     })
 }
 
+/// Whether only the owner of a directory may enter its view, because a snapshot there may show what the present
+/// permissions hide. That of a directory always may: it is too large to compare.
+fn is_private(state: &State, directory: FileId) -> bool {
+    let namespace = state.namespace();
+    let shows_more = |file: FileId, frozen: FileId| {
+        let (Some(now), Some(then)) = (namespace.get(file), namespace.get(frozen)) else { return true };
+        namespace.is_directory(file)
+            || (then.uid, then.gid) != (now.uid, now.gid)
+            || then.mode & !now.mode & 0o055 != 0
+            || then.xattr(ACCESS_ACL_XATTR) != now.xattr(ACCESS_ACL_XATTR)
+    };
+    owners_shown_in(state, directory)
+        .flat_map(|owner| state.snapshots().of(owner).iter().map(move |taken| (owner, taken.root)))
+        .enumerate()
+        .any(|(nth, (owner, root))| nth == MAX_COMPARED || shows_more(owner, root))
+}
+
 /// The attributes of an inode or a view.
 pub(super) fn shown_attr(state: &State, file: FileId) -> Result<FileAttr, Refusal> {
     if !is_view(file) {
@@ -60,7 +79,9 @@ pub(super) fn shown_attr(state: &State, file: FileId) -> Result<FileAttr, Refusa
     }
     state.namespace().directory(behind_view(file))?;
     let directory = state.attr(behind_view(file))?;
-    let mode = directory.mode & (0o555 | wire::mds_api::mode_bits::ACCESS_ACL);
+    let shared =
+        if is_private(state, directory.file) { 0 } else { 0o055 | wire::mds_api::mode_bits::ACCESS_ACL };
+    let mode = directory.mode & (0o500 | shared);
     // NFS clients keep a listing until these times change, and the deletion of a snapshot leaves the directory's alone.
     let entries: usize =
         owners_shown_in(state, directory.file).map(|owner| state.snapshots().of(owner).len()).sum();
@@ -115,8 +136,9 @@ pub(super) fn query_view(state: &State, request: &MdsRequest) -> Option<Result<M
     Some(match request {
         MdsRequest::GetAttr { file } if is_view(*file) => shown_attr(state, *file).map(MdsReply::Attr),
         MdsRequest::GetXattr { file, name } if is_view(*file) => {
-            // Whoever may read a directory may read its view.
-            let directory = state.namespace().get(behind_view(*file));
+            // Whoever may read a directory may read its view, unless that is private.
+            let directory = behind_view(*file);
+            let directory = state.namespace().get(directory).filter(|_| !is_private(state, directory));
             match directory.and_then(|d| d.xattr(name)).filter(|_| name == ACCESS_ACL_XATTR) {
                 Some(acl) => Ok(MdsReply::Xattr { value: acl.clone() }),
                 None => refuse(Status::NoAttribute, name.clone()),
