@@ -10,6 +10,7 @@
 //! - epoch, replica set and lease of a request are those that the master knows: made up, they could lock others out
 //!   of the chunk, or make a stale replica its primary;
 //! - only a chunk's writer can say that a write was acknowledged: a primary that lacks that write stops serving;
+//! - a listing compares its chunk only with chunks that have a permit too;
 //! - the relay of a client that is no administrator, confined or not, leads to a replica in a permit. A listener of the
 //!   client's own could pass the handshake on, and so get a connection with the rights of this shard's node.
 
@@ -18,9 +19,10 @@ use shards::numbers::ByNumber;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::{CsRequest, MAX_PERMITS, Permit};
+use wire::extents::Listing;
 use wire::relay::Relay;
 use wire::rights::Rights;
-use wire::{ChunkId, DataMeta, Frame, Kind, NodeId, Sequence, Status, decode};
+use wire::{ChunkId, DataMeta, Frame, Kind, NodeId, Sequence, Status, decode, flags};
 
 const VALID_FOR: Duration = Duration::from_secs(10);
 const RENEW_AFTER: Duration = Duration::from_secs(4);
@@ -119,9 +121,15 @@ impl Permits {
         let id = FIRST_QUESTION + self.questions;
         let mut chunks = Vec::new();
         for waiting in tenant.waiting.iter_mut().take(MAX_PERMITS) {
+            let related = listing_in(&waiting.frame).map_or(Vec::new(), |listing| listing.related_clones);
+            if chunks.len() + 1 + related.len() > MAX_PERMITS {
+                break;
+            }
             waiting.question = Some(id);
-            if !chunks.contains(&waiting.frame.head.chunk) {
-                chunks.push(waiting.frame.head.chunk);
+            for chunk in [waiting.frame.head.chunk].into_iter().chain(related.iter().map(|of| of.chunk)) {
+                if !chunks.contains(&chunk) {
+                    chunks.push(chunk);
+                }
             }
         }
         let later = tenant.to_renew.len().saturating_sub(MAX_PERMITS - chunks.len());
@@ -157,7 +165,10 @@ impl Permits {
                 continue;
             }
             verdicts.push(match tenant.judge(&frame, now) {
-                Ok(meta) => pass(conn, frame, meta),
+                Ok(meta) => {
+                    let meta = tenant.without_foreign_clones(&frame, meta, now);
+                    pass(conn, frame, meta)
+                }
                 Err(status) => Verdict::Refuse(conn, frame.head, status),
             });
         }
@@ -204,7 +215,12 @@ impl Tenant {
 
     fn check(&mut self, conn: ConnId, frame: Frame, now: Timestamp) -> Option<Verdict> {
         let must_queue = self.waiting.iter().any(|waiting| waiting.frame.head.chunk == frame.head.chunk);
-        if !must_queue && let Ok(meta) = self.judge(&frame, now) {
+        let lacks_related = listing_in(&frame)
+            .is_some_and(|listing| listing.related_clones.iter().any(|of| !self.has_permit(of.chunk, now)));
+        if !must_queue
+            && !lacks_related
+            && let Ok(meta) = self.judge(&frame, now)
+        {
             return Some(pass(conn, frame, meta));
         }
         let frames = self.waiting.iter().map(|waiting| &waiting.frame).chain([&frame]);
@@ -214,6 +230,23 @@ impl Tenant {
         }
         self.waiting.push(Waiting { conn, frame, question: None });
         None
+    }
+
+    fn has_permit(&self, chunk: ChunkId, now: Timestamp) -> bool {
+        self.permits.get(&chunk).is_some_and(|held| held.is_valid(now))
+    }
+
+    /// The metadata from [`Tenant::judge`], without the related clones of a listing that have no permit.
+    fn without_foreign_clones(
+        &self,
+        frame: &Frame,
+        meta: Option<DataMeta>,
+        now: Timestamp,
+    ) -> Option<DataMeta> {
+        let Some(Listing { mut related_clones, .. }) = listing_in(frame) else { return meta };
+        related_clones.retain(|of| self.has_permit(of.chunk, now));
+        let meta = meta.or_else(|| DataMeta::decode(&frame.meta).ok())?;
+        Some(DataMeta { crcs: Listing { related_clones, ..Listing::default() }.encode(), ..meta })
     }
 
     /// Whether a permit covers the request, and the metadata that it gets in place of its own if that claims too much.
@@ -246,6 +279,13 @@ impl Tenant {
         let meta = DataMeta::decode(&frame.meta).map_err(|_| Status::BadRequest)?;
         Ok(Some(DataMeta { grant: has_grant.then(|| permit.grant.clone()), sequence, ..meta }))
     }
+}
+
+/// The question of a read that asks for extents. A malformed one is refused later.
+fn listing_in(frame: &Frame) -> Option<Listing> {
+    let is_listing = frame.head.kind == Kind::Read && frame.head.has(flags::EXTENTS);
+    let meta = is_listing.then(|| DataMeta::decode(&frame.meta).ok())??;
+    Listing::decode(&meta.crcs).ok()
 }
 
 fn pass(conn: ConnId, frame: Frame, meta: Option<DataMeta>) -> Verdict {
@@ -357,6 +397,28 @@ mod tests {
             panic!("refused")
         };
         assert_eq!(DataMeta::decode(&passed.meta).unwrap().grant, Some(grant(1)));
+    }
+
+    #[test]
+    fn a_listing_is_compared_only_with_chunks_that_have_a_permit() {
+        let mut b = Bench::default();
+        b.decide(request(Kind::Read, 1, 3, 0), &[permit(1, None)]);
+        for (related, is_permitted) in [(2, true), (4, false)] {
+            let meta =
+                DataMeta { crcs: Listing::question(Some(ChunkId(related))).encode(), ..DataMeta::default() };
+            let head = Head { flags: flags::EXTENTS, ..request(Kind::Read, 1, 3, 0).head };
+            assert_eq!(b.check(Frame::data(head, &meta, Buf::empty())), None);
+            let Some((id, CsRequest::Permits { chunks, .. })) = b.permits.next_question(NODE, b.now) else {
+                panic!("no question")
+            };
+            assert_eq!(chunks, [ChunkId(1), ChunkId(related)]);
+            let permits = [permit(1, None), permit(2, None)];
+            let Some(Verdict::Pass(_, passed)) = b.answer(id, &permits).pop() else { panic!("refused") };
+            assert_eq!(
+                listing_in(&passed),
+                Some(Listing::question(is_permitted.then_some(ChunkId(related))))
+            );
+        }
     }
 
     #[test]
