@@ -1,4 +1,4 @@
-//! A block device: what is on it, whether anything uses it, and formatting it.
+//! A block device: what is on it, whether anything uses it, and formatting or erasing it.
 
 use crate::error::{Error, Result, at};
 use crate::files::{is_device, names_in};
@@ -6,6 +6,8 @@ use crate::fstab::Entry;
 use crate::openers;
 use crate::programs::{find_program, run};
 use engine::drives::sysfs;
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -13,6 +15,8 @@ use std::path::{Path, PathBuf};
 pub const DIR: &str = "/dev";
 /// The label of a file system until mkfs has finished. An interrupted one leaves a signature, but no data.
 const UNFINISHED_LABEL: &str = "pstorage-new";
+/// No signal interrupts the erasure of one slice.
+const ERASED_AT_ONCE: u64 = 256 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum FileSystem {
@@ -216,6 +220,28 @@ impl BlockDevice {
                 fstab.iter().find(|entry| self.is_source_of(entry)).map(|e| Usage::InFstab(e.dir.clone()))
             });
         usage.map_or(Ok(()), |usage| Err(Error::InUse { path: self.path.clone(), usage }))
+    }
+
+    /// Makes all of it read as zeros. Its start comes last, so that a device which is half erased does not look blank.
+    pub fn erase(&self) -> Result {
+        crate::wait_for(std::time::Duration::from_secs(30), || self.check_unused(&[]))?;
+        let opened = File::options().write(true).custom_flags(nix::libc::O_EXCL).open(&self.node);
+        let file = opened.map_err(at(&self.path))?;
+        if signatures(&self.node)? != self.signatures {
+            return Err(at(&self.path)(std::io::Error::other("it is another device by now")));
+        }
+        for start in (0..self.bytes.div_ceil(ERASED_AT_ONCE)).rev().map(|nth| nth * ERASED_AT_ONCE) {
+            let bytes = ERASED_AT_ONCE.min(self.bytes - start);
+            let zero =
+                |how| fallocate(&file, how | FallocateFlags::FALLOC_FL_KEEP_SIZE, start as _, bytes as _);
+            // The first way needs a drive that zeroes blocks by itself. With the second the kernel writes them.
+            match zero(FallocateFlags::FALLOC_FL_PUNCH_HOLE) {
+                Err(Errno::EOPNOTSUPP) => zero(FallocateFlags::FALLOC_FL_ZERO_RANGE),
+                result => result,
+            }
+            .map_err(|errno| at(&self.path)(std::io::Error::from(errno)))?;
+        }
+        file.sync_all().map_err(at(&self.path))
     }
 
     /// Destroys all that is on it.

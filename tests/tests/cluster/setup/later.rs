@@ -181,6 +181,28 @@ fn a_failing_ssd_and_a_dead_one_are_replaced_between_kills() {
 }
 
 #[test]
+fn a_drained_drive_is_erased_and_a_dropped_one_is_not() {
+    let Some(site) = Site::new("setup-erase", 2, 5) else { return };
+    site.cluster(2, &["$D0", "$D1 $D2 $D3"]);
+    let is_blank = |disk: usize| {
+        let ended = site.on(2, &format!("cmp -n 1G $D{disk} /dev/zero"));
+        assert!(ended.code == 0 || ended.text.contains("differ"), "{}", ended.text);
+        ended.code == 0
+    };
+    assert!(site.on(2, "pstorage remove-disk $D1 -n").ok().contains("[todo] erase"));
+    assert!(!is_blank(1));
+    let said = site.on(2, "pstorage remove-disk $D1").ok().to_string();
+    assert!(is_blank(1) && !said.contains("not erased"), "{said}");
+    assert!(site.json(2, "replace-disk 3 $D4")["erased"] == true && is_blank(2));
+    assert!(site.json(2, "remove-disk $D3 --no-erase")["removed"][0]["erased"] == false && !is_blank(3));
+    site.assert_intact();
+
+    // No other host can take its replicas.
+    let said = site.on(2, "pstorage remove-disk $D4 --force").ok().to_string();
+    assert!(said.contains("drop CS#5") && said.contains("CS#5 is not erased") && !is_blank(4), "{said}");
+}
+
+#[test]
 fn disks_that_are_replaced_one_by_one_share_their_new_ssd() {
     let Some(site) = Site::new("setup-successors", 1, 5) else { return };
     site.json(1, "init c1 --replicas 1 --no-mount --no-volumed");

@@ -9,7 +9,7 @@
 //! | `add_disk`, `replace_disk`, `remove_disk`, `replace_ssd` | the commands for disks |
 //! | `membership`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
 //! | `plan`, `disk`, `ssd`, `sizing`, `refusal` | planning: what becomes of each device, or why not |
-//! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
+//! | `member`, `chunk_server`, `restarts`, `removal`, `retire`, `erase` | steps that several commands share |
 //! | `sites` | the rooms, the policy and the metadata servers of a cluster with two sites |
 //! | `idempotent` | requests to the master that may have been carried out meanwhile |
 //! | `steps` | progress, and `--dry-run` |
@@ -21,6 +21,7 @@ mod address;
 mod chunk_server;
 mod contents;
 mod disk;
+mod erase;
 mod idempotent;
 pub mod init;
 pub mod join;

@@ -77,6 +77,11 @@ impl Removal {
             .map_err(|_| Refusal::Declined(names))
     }
 
+    /// The servers whose replicas [`Removal::run`] moves elsewhere.
+    pub fn to_drain(&self) -> Vec<wire::CsId> {
+        self.to_drain.iter().map(|info| info.cs).collect()
+    }
+
     pub fn run(mut self, setup: &Setup) -> Outcome {
         let steps = &setup.steps;
         // Its lines of JSON would precede the result.

@@ -5,7 +5,7 @@ use super::contents::mount_point_in;
 use super::membership::Membership;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
-use super::{Common, Setup, Target, ssd};
+use super::{Common, Setup, Target, erase, ssd};
 use crate::commands::services;
 use crate::{Context, Outcome};
 use serde_json::json;
@@ -26,6 +26,9 @@ pub struct Arguments {
     /// asked either.
     #[arg(short = 'y', long)]
     yes: bool,
+    /// Leave the data on a drive that was drained. Otherwise the drive is erased, which can take a day for a hard disk.
+    #[arg(long)]
+    no_erase: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -34,8 +37,16 @@ pub fn remove_disk(context: &Context, arguments: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, None, &arguments.common)?;
     let membership = &Membership::ask(setup)?;
     let (servers, removal) = plan(setup, membership, arguments).map_err(unchanged)?;
+    let drained = removal.to_drain();
     removal.run(setup)?;
-    servers.iter().try_for_each(|server| server.retire(setup))?;
+    let mut erased = BTreeSet::new();
+    for server in &servers {
+        if arguments.no_erase || !drained.contains(&server.info.cs) {
+            server.retire(setup)?;
+        } else if erase::retire_drained(setup, server)? {
+            erased.insert(server.info.cs);
+        }
+    }
     let ids: Vec<CsId> = servers.iter().map(|server| server.info.cs).collect();
     let drive = |cs: &CsId| membership.drives.get(cs).map(|drives| &drives.data);
     let is_unmounted =
@@ -45,12 +56,14 @@ pub fn remove_disk(context: &Context, arguments: &Arguments) -> Outcome {
         None => format!("CS#{cs} is removed."),
     };
     let mut lines: Vec<String> = ids.iter().map(sentence).collect();
+    lines.extend(ids.iter().copied().filter(|cs| !erased.contains(cs)).map(erase::advice));
     for dir in servers.iter().flat_map(LocalCs::ssds).collect::<BTreeSet<PathBuf>>() {
         if ssd::forget_if_unused(setup, &dir, &ids)? {
             lines.push(format!("No server uses the SSD of {} any more.", dir.display()));
         }
     }
-    let removed: Vec<_> = ids.iter().map(|cs| json!({ "cs": cs, "drive": drive(cs) })).collect();
+    let removed: Vec<_> =
+        ids.iter().map(|cs| json!({ "cs": cs, "drive": drive(cs), "erased": erased.contains(cs) })).collect();
     setup.end(json!({ "removed": removed }), &lines)
 }
 

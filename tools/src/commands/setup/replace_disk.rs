@@ -33,6 +33,9 @@ pub struct Arguments {
     /// asked either.
     #[arg(short = 'y', long)]
     yes: bool,
+    /// Leave the data on a drive that was drained. Otherwise the drive is erased, which can take a day for a hard disk.
+    #[arg(long)]
+    no_erase: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -42,15 +45,20 @@ pub fn replace_disk(context: &Context, arguments: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, None, &arguments.options.common)?;
     let membership = &Membership::ask(setup)?;
     let old = LocalCs::find(setup, membership, cs)?;
-    let (plan, adds_first) = plan(setup, membership, &old, arguments).map_err(unchanged)?;
-    let remove_old = || Removal::of([&old.info]).run(setup).and_then(|()| old.retire(setup));
+    let (plan, adds_first, is_same_disk) = plan(setup, membership, &old, arguments).map_err(unchanged)?;
+    let remove_old = || Removal::of([&old.info]).run(setup);
     // A disk that works is drained onto its successor. A dead one first gives up its space on the SSD.
     if !adds_first {
-        remove_old()?;
+        remove_old().and_then(|()| old.retire(setup))?;
     }
     let added = add_disk::run(setup, membership, &plan)?.pop().expect("one disk");
+    let mut is_erased = false;
     if adds_first {
         remove_old()?;
+        match arguments.no_erase {
+            true => old.retire(setup)?,
+            false => is_erased = super::erase::retire_drained(setup, &old)?,
+        }
     }
     if let Some(dead) = old.journal_dir.as_ref().filter(|dir| !ssd::is_usable(dir)) {
         ssd::forget_if_unused(setup, dead, &[cs])?;
@@ -62,17 +70,23 @@ pub fn replace_disk(context: &Context, arguments: &Arguments) -> Outcome {
     let mut lines = vec![format!("{} It replaces CS#{cs}{rebuild}.", added.sentence())];
     let drive = membership.drives.get(&cs).map(|drives| &drives.data);
     lines.extend(drive.filter(|_| adds_first).map(|drive| format!("The old drive can be pulled: {drive}")));
+    if !is_erased && !is_same_disk {
+        lines.push(super::erase::advice(cs));
+    }
     lines.extend(cache_advice(&old, &added));
-    setup.end(json!({ "replaced": cs, "old_drive": drive, "disks": [added.to_json()] }), &lines)
+    setup.end(
+        json!({ "replaced": cs, "old_drive": drive, "erased": is_erased, "disks": [added.to_json()] }),
+        &lines,
+    )
 }
 
-/// Returns the plan for the new disk, and whether it is added before the old one is removed.
+/// Returns the plan for the new disk, whether it is added before the old one is removed, and whether it is the old one.
 fn plan(
     setup: &Setup,
     membership: &Membership,
     old: &LocalCs,
     arguments: &Arguments,
-) -> Outcome<(Plan, bool)> {
+) -> Outcome<(Plan, bool, bool)> {
     let CsInfo { cs, status, tier, .. } = old.info;
     let options = &arguments.options;
     let planner = Planner::new(setup, membership, options);
@@ -119,7 +133,7 @@ fn plan(
         let removal = Removal::of([&old.info]).checked(setup, membership, false)?;
         removal.confirm(setup, arguments.yes, |_| old.control.is_some())?;
     }
-    Ok((plan, adds_first))
+    Ok((plan, adds_first, is_same_disk))
 }
 
 fn is_on(setup: &Setup, old: &LocalCs, device: &BlockDevice) -> Outcome<bool> {

@@ -1,5 +1,5 @@
 //! Removes from the host what a chunk server that has left the cluster had there: its unit, its files on an SSD, and the
-//! mount of its disk. The data on its disk stays.
+//! mount of its disk. The data on its disk is left to [`super::erase`].
 
 use super::Setup;
 use crate::Outcome;

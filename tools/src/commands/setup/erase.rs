@@ -1,0 +1,77 @@
+//! Erases the drive of a chunk server that was drained, so that it shows nothing when it leaves the site.
+//!
+//! Invariant: only a device is erased that `add-disk` has formatted, that holds nothing but the server, and whose
+//! replicas this command has seen move elsewhere.
+
+use super::chunk_server::LocalCs;
+use super::disk::Purpose;
+use super::membership::Membership;
+use super::system::mounted_at;
+use super::{Setup, retire};
+use crate::Outcome;
+use crate::tables::human;
+use std::path::Path;
+use system::device::BlockDevice;
+use wire::CsId;
+use wire::mds_api::ChunkCounts;
+
+/// [`LocalCs::retire`] for a server that was drained. Returns whether its drive is erased.
+pub fn retire_drained(setup: &Setup, server: &LocalCs) -> Outcome<bool> {
+    let device = own_device(setup, server)?;
+    server.retire(setup)?;
+    let Some(device) = device else { return Ok(false) };
+    let what = format!("erase {} ({})", device.path.display(), human(device.bytes));
+    // A repeated command can't tell a drain from a forced drop, so an error only skips the step.
+    let mut failure = String::new();
+    let erase = || erase_if_needless(setup, &device).inspect_err(|why| failure.clone_from(why));
+    let erased = setup.steps.run(&what, erase);
+    if erased.is_err() {
+        setup.steps.skip(&what, &failure);
+    }
+    Ok(erased.is_ok())
+}
+
+/// For a server whose drive is not erased.
+pub fn advice(cs: CsId) -> String {
+    format!(
+        "The data of CS#{cs} is not erased. Before its drive leaves the site, run 'blkdiscard -f -z' on it, or destroy it."
+    )
+}
+
+fn own_device(setup: &Setup, server: &LocalCs) -> Outcome<Option<BlockDevice>> {
+    let Some(dir) = &server.dir else { return Ok(None) };
+    Ok(retire::own_mount(setup, dir)?.and_then(|entry| {
+        let mount = mounted_at(&entry.dir)?;
+        let device = BlockDevice::open(Path::new(&mount.source)).ok()?;
+        (device.is_device_of(&mount) && Purpose::of(&device) == Some(Purpose::Data)).then_some(device)
+    }))
+}
+
+/// `rm-cs --force` on another host may have cut the drain short, which the master does not record.
+fn erase_if_needless(setup: &Setup, device: &BlockDevice) -> Outcome {
+    if may_need_old_replicas(&Membership::ask(setup)?.stat.chunks) {
+        return Err("some chunks are down to one replica or none".into());
+    }
+    Ok(device.erase()?)
+}
+
+/// A single replica is no sign of that if no chunk is meant to have more.
+fn may_need_old_replicas(chunks: &ChunkCounts) -> bool {
+    let incomplete = chunks.degraded + chunks.urgent + chunks.blocked + chunks.pending + chunks.replicating;
+    chunks.offline + chunks.lossy > 0 || chunks.unique > 0 && incomplete > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drive_is_kept_while_chunks_are_down_to_their_last_replica() {
+        let none = ChunkCounts::default;
+        assert!(!may_need_old_replicas(&ChunkCounts { unique: 5, healthy: 5, ..none() }));
+        assert!(!may_need_old_replicas(&ChunkCounts { urgent: 5, ..none() }));
+        assert!(may_need_old_replicas(&ChunkCounts { unique: 1, urgent: 1, ..none() }));
+        assert!(may_need_old_replicas(&ChunkCounts { offline: 1, ..none() }));
+        assert!(may_need_old_replicas(&ChunkCounts { lossy: 1, ..none() }));
+    }
+}
