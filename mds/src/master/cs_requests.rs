@@ -89,6 +89,7 @@ impl Master {
                 for report in
                     chunks.iter().filter(|report| changes.iter().all(|change| change.chunk != report.chunk))
                 {
+                    self.damaged.note(report.chunk);
                     super::chunks::ancestors::offer_as_donors(
                         report.chunk,
                         requester.conn,

@@ -77,6 +77,7 @@ pub struct Master {
     forks: chunks::forks::Forks,
     announcements: chunks::new_chunks::Announcements,
     lossy: chunks::lossy::LossyChunks,
+    damaged: chunks::salvage::DamagedChunks,
     freezes: files::freezes::Freezes,
     schedules: files::schedules::Schedules,
     registry: CsRegistry,

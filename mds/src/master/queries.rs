@@ -165,7 +165,7 @@ impl Master {
                 super::files::keys::answer(request, cx.net.sender(read.requester.conn), cx.state)
             }
             MdsRequest::Salvage(request) => {
-                super::chunks::salvage::answer(request, self.registry.servers(cx))
+                super::chunks::salvage::answer(request, &self.damaged, self.registry.servers(cx))
                     .unwrap_or_else(MdsReply::from)
             }
             MdsRequest::Fences(_) => MdsReply::KnownHosts(super::clients::hosts::known_hosts(cx.state)),

@@ -179,9 +179,14 @@ impl Master {
                 }
             },
             MdsRequest::Salvage(salvage) => match &*salvage {
-                SalvageRequest::Replace(salvaged) => {
-                    super::chunks::salvage::replace(requester, salvaged, &self.registry, &self.sessions, cx)
-                }
+                SalvageRequest::Replace(salvaged) => super::chunks::salvage::replace(
+                    requester,
+                    salvaged,
+                    &self.damaged,
+                    &self.registry,
+                    &self.sessions,
+                    cx,
+                ),
                 _ => self.read(requester, Request::Mds(MdsRequest::Salvage(salvage)), deadline, cx),
             },
             MdsRequest::BackedUp { time_ms } => {

@@ -42,6 +42,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("snapshot-meets-a-slow-log", super::snapshots::snapshot_meets_a_slow_log),
     ("compressed-base-is-read", super::coding::compression::compressed_base_is_read),
     ("clone-meets-an-encoding", super::redundancy::clone_meets_an_encoding),
+    ("lost-base-is-left", super::coding::lost_base_is_left),
     ("overdue-rebase-gets-a-share", super::coding::overdue_rebase_gets_a_share),
     ("snapshots-are-rebased", super::coding::snapshots_are_rebased),
     ("quota-meets-the-trash", super::housekeeping::quota_meets_the_trash),

@@ -1,12 +1,15 @@
 //! `pstorage salvage`: stale replicas, holes, damaged blocks and coded chunks; and servers that return afterwards.
 
 use crate::common::{Cluster, Running, pattern, read, run_command, wait_until, write_synced};
+use admin::mds_link::MdsLink;
 use pstorage_tests::processes::compressible;
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 use std::time::Duration;
+use wire::coding::{Base, HEADER_BLOCK};
+use wire::{ChunkId, Frame, Head, Kind};
 
 const LONG: Duration = Duration::from_secs(90);
 const MIB: usize = 1 << 20;
@@ -250,11 +253,8 @@ fn a_base_is_decoded_in_place_of_an_overlay_that_is_lost() {
     c.admin(&["set-attr", "/disk", "encoding=2+1"]);
     c.admin(&["encode", "--wait", "/disk"]);
     c.wait_healthy();
-    let chunk = c.json(&["explain", "/disk"])["chunks"][0].take();
-    let servers = |list: &Value| -> Vec<String> {
-        list.as_array().unwrap().iter().map(|one| format!("cs{}", one["cs"])).collect()
-    };
-    let (mut lost, fragments) = (servers(&chunk["replicas"]), servers(&chunk["coding"]["fragments"]));
+    let chunk = first_chunk(&c, "/disk");
+    let (mut lost, fragments) = (servers_of(&chunk["replicas"]), servers_of(&chunk["coding"]["fragments"]));
     if fragments.iter().all(|cs| !lost.contains(cs)) {
         lost.push(fragments[0].clone());
     }
@@ -269,6 +269,142 @@ fn a_base_is_decoded_in_place_of_an_overlay_that_is_lost() {
         expected[range["start"].as_u64().unwrap() as usize..range["end"].as_u64().unwrap() as usize].fill(0);
     }
     assert!(read(&c.mnt("disk")) == expected);
+}
+
+fn first_chunk(c: &Cluster, path: &str) -> Value {
+    c.json(&["explain", path])["chunks"][0].take()
+}
+
+fn servers_of(parts: &Value) -> Vec<String> {
+    parts.as_array().unwrap().iter().map(|part| format!("cs{}", part["cs"])).collect()
+}
+
+#[test]
+fn a_disk_gets_nothing_of_a_deleted_clone_whose_base_it_shares() {
+    let (c, secret) = (cluster("salvage-tenants", 6), pattern(2, 16));
+    c.admin(&["set-attr", "/", "chunk-size=2M", "replicas=1"]);
+    c.admin(&["set-config", "mds.wd.offline_tout=3000", "mds.wd.max_offline_cs_hosts=0"]);
+    write_synced(&c.mnt("template"), &pattern(1, 512));
+    ["/first", "/second"].iter().for_each(|path| _ = c.admin(&["clone", "/template", path]));
+    // One in each data fragment.
+    [0, MIB].iter().for_each(|at| write_at(&c, "first", *at, &secret));
+    write_at(&c, "second", MIB / 2, &pattern(3, 1));
+    for path in ["/first", "/second"] {
+        c.admin(&["set-attr", path, "encoding=2+1"]);
+        c.admin(&["encode", "--wait", path]);
+    }
+    let users = || first_chunk(&c, "/second")["coding"]["users"].take();
+    assert_eq!(users(), 2);
+    fs::remove_file(c.mnt("first")).unwrap();
+    wait_until("the first disk to be gone", LONG, || users() == 1);
+    c.wait_healthy();
+    let lost = servers_of(&first_chunk(&c, "/second")["replicas"]);
+    c.kill_all(&lost);
+    lost.iter().for_each(|cs| wait_for_status(&c, cs, "offline"));
+
+    let done = c.json(&["salvage", "/second", "--yes"]);
+    assert_eq!(done["files"], json!([{ "path": "/second", "old": [], "lost": ranges(&[(0, 2 * MIB)]) }]));
+    assert!(read(&c.mnt("second")) == vec![0; 2 * MIB]);
+}
+
+/// The base that the header of a chunk names on its primary.
+fn named_base(link: &mut MdsLink, chunk: ChunkId) -> ChunkId {
+    let map = link.chunk_map(chunk).unwrap().expect("it exists");
+    let (offset_bytes, length_bytes) = (HEADER_BLOCK * 4096, 4096);
+    let head = Head { chunk, epoch: map.epoch, offset_bytes, length_bytes, ..Head::new(Kind::Fetch, 1) };
+    let header = link.ask_shard(map.grant.primary().unwrap().addr, &Frame::bare(head)).unwrap().payload;
+    Base::from_header(&header).unwrap().id
+}
+
+/// Interrupts a rebase of `/disk`, before or after its header has changed: the old base loses two fragments, and the new one
+/// loses one. Returns the disk's contents and the lost servers.
+fn lose_old_base(c: &Cluster, names_new_base: bool) -> (Vec<u8>, Vec<String>) {
+    let config = client::setup::load(c.dir.path("etc").as_ref(), "local").unwrap();
+    let mut link = MdsLink::new(&config.cluster, config.credentials, &config.mds);
+    let mut image = pattern(1, 2048);
+    c.admin(&["set-attr", "/", "chunk-size=8M", "replicas=3:1"]);
+    c.admin(&[
+        "set-config",
+        "mds.wd.offline_tout=3000",
+        "mds.wd.max_offline_cs_hosts=0",
+        "mds.balance.margin=0",
+    ]);
+    write_synced(&c.mnt("disk"), &image);
+    c.admin(&["set-attr", "/disk", "encoding=2+1"]);
+    c.admin(&["encode", "--wait", "/disk"]);
+    let chunk = ChunkId(first_chunk(c, "/disk")["chunk"].as_u64().unwrap());
+    // Placement is free to give the new base the servers of the old one, and a slow test can miss its moment.
+    for round in 2..12 {
+        let (old_base, before) = (named_base(&mut link, chunk), first_chunk(c, "/disk"));
+        let epoch = link.chunk_map(chunk).unwrap().unwrap().epoch;
+        for at in (0..8).map(|nth| nth * MIB) {
+            image[at..][..96 * 4096].copy_from_slice(&pattern(round, 96));
+            write_at(c, "disk", at, &image[at..][..96 * 4096]);
+        }
+        c.admin(&["set-config", "mds.repl.max_rate=2"]);
+        c.admin(&["encode", "/disk"]);
+        // One epoch begins the seal, and the next one the rebase.
+        wait_until("the new base", LONG, || link.chunk_map(chunk).unwrap().unwrap().epoch.0 >= epoch.0 + 2);
+        let (old, overlay) = (servers_of(&before["coding"]["fragments"]), servers_of(&before["replicas"]));
+        let has_new = |cs: &&String| {
+            let stat = c.json(&["stat"]);
+            let row = stat["cs"].as_array().unwrap().iter().find(|row| format!("cs{}", row["cs"]) == **cs);
+            row.unwrap()["replicas"].as_u64().unwrap() > 1 + u64::from(overlay.contains(cs))
+        };
+        let (both, only_old): (Vec<&String>, Vec<&String>) = old.iter().partition(has_new);
+        let lost = Vec::from_iter(both.into_iter().take(1).chain(only_old).take(2).cloned());
+        if lost.len() == 2 && names_new_base {
+            wait_until("the new header", LONG, || named_base(&mut link, chunk) != old_base);
+        }
+        if lost.len() == 2 && (named_base(&mut link, chunk) != old_base) == names_new_base {
+            c.kill_all(&lost);
+            lost.iter().for_each(|cs| wait_for_status(c, cs, "offline"));
+            return (image, lost);
+        }
+        c.admin(&["set-config", "mds.repl.max_rate=0"]);
+        wait_until("the rebase to end", LONG, || first_chunk(c, "/disk")["coding"]["stage"] == "coded");
+    }
+    panic!("no rebase was caught");
+}
+
+#[test]
+fn a_chunk_that_reads_its_new_base_needs_no_salvage() {
+    let c = cluster("salvage-rebased", 4);
+    let (image, lost) = lose_old_base(&c, true);
+    assert_eq!(c.json(&["salvage", "/disk", "--yes"])["files"], json!([]));
+    assert!(read(&c.mnt("disk")) == image);
+    wait_until("the old base to be left", LONG, || !c.try_admin(&["health"]).text.contains("FRAGMENTS_LOST"));
+    assert_eq!(c.json(&["stat"])["chunks"]["offline"], 0, "without {lost:?}");
+}
+
+#[test]
+fn the_new_base_of_a_rebase_stands_in_for_the_old_one() {
+    let c = cluster("salvage-rebasing", 4);
+    let (image, lost) = lose_old_base(&c, false);
+    let done = c.json(&["salvage", "/disk", "--yes"]);
+    assert_eq!((&done["salvaged"], &done["files"][0]["lost"]), (&json!(1), &json!([])), "{done}");
+    assert!(read(&c.mnt("disk")) == image, "without {lost:?}");
+}
+
+#[test]
+fn a_damaged_block_of_the_only_replica_is_given_up_without_a_copy() {
+    let (c, mut image) = (cluster("salvage-only", 1), pattern(1, 256));
+    c.admin(&["set-attr", "/", "replicas=1"]);
+    write_synced(&c.mnt("disk"), &image);
+    stop(&c, "cs1");
+    damage(&c, "cs1", &image[5 * 4096..][..4096]);
+    let _back = start(&c, "cs1");
+    let input = format!("if={}", c.mnt("disk").display());
+    run_command(Command::new("dd").args([&input, "of=/dev/null", "bs=1M", "iflag=direct"])).refused(&[]);
+    wait_until("the damage to be known", LONG, || c.json(&["salvage", "/disk"])["files"] != json!([]));
+
+    let lost = ranges(&[(5 * 4096, 6 * 4096)]);
+    assert_eq!(
+        c.json(&["salvage", "/disk", "--yes"])["files"],
+        json!([{ "path": "/disk", "old": [], "lost": lost }])
+    );
+    image[5 * 4096..][..4096].fill(0);
+    assert!(read(&c.mnt("disk")) == image);
 }
 
 #[test]

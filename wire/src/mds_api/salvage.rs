@@ -17,6 +17,9 @@ pub enum SalvageRequest {
     /// Answered by Done.
     Replace(Salvaged),
     /// The ancestors of a fork that have a replica up, the nearest first. Answered by Ancestors.
+    ///
+    /// If the chunk or an ancestor is being rebased, a further entry without replicas has its new base. That entry lacks a
+    /// `last_sequence` if the base may stand in for the chunk, as with [`UnreadableChunk::is_base_own`].
     Ancestors { chunk: ChunkId },
 }
 

@@ -12,13 +12,14 @@ use crate::state::{
 use shards::ConnId;
 use shards::mutant::{Mutant, on};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use wire::coding::PlacedBase;
 use wire::cs_api::{ChunkReport, CsCommand};
 use wire::mds_api::{
     Ancestor, ClientNote, Freshness, LeaseMode, MdsReply, SalvageRequest, SalvageSource, Salvaged,
     UnreadableChunk, UnreadablePage,
 };
-use wire::{ChunkId, CsId, FileId, Role, Status};
+use wire::{ChunkId, CsId, FileId, Role, Sequence, Status};
 
 /// Chunks that one request looks at: takes some ms.
 const SCAN_PER_PAGE: usize = 20_000;
@@ -26,18 +27,46 @@ const SCAN_PER_PAGE: usize = 20_000;
 const FILES_PER_PAGE: usize = 256;
 /// Abandoned chunks in one log entry or command.
 const CHUNKS_AT_ONCE: usize = 256;
+/// The most chunks in [`DamagedChunks`].
+const MAX_DAMAGED: usize = 100_000;
 
-pub fn answer(request: &SalvageRequest, servers: Servers<'_>) -> Result<MdsReply, Refusal> {
+/// Chunks with a damaged replica that had to stay in its set. The state learns of their lost blocks only when they are
+/// copied, which may be never. A server repeats its report whenever a read or the scrub meets the damage.
+#[derive(Default)]
+pub struct DamagedChunks(BTreeSet<ChunkId>);
+
+impl DamagedChunks {
+    pub fn note(&mut self, chunk: ChunkId) {
+        if self.0.len() >= MAX_DAMAGED {
+            self.0.pop_first();
+        }
+        self.0.insert(chunk);
+    }
+
+    /// Whether the last replica may have damaged blocks that no server is expected to bring back.
+    fn may_be_lossy(&self, view: &ChunkView, servers: Servers<'_>) -> bool {
+        let live = |cs| servers.fitness(cs).of_data();
+        let is_last = |cs| queries::may_give_up(servers.state, cs, view.chunk, view.epoch, &live).is_ok();
+        self.0.contains(&view.chunk) && view.primary().is_some_and(is_last)
+    }
+}
+
+pub fn answer(
+    request: &SalvageRequest,
+    damaged: &DamagedChunks,
+    servers: Servers<'_>,
+) -> Result<MdsReply, Refusal> {
     let (state, mut page) = (servers.state, UnreadablePage { chunks: Vec::new(), next: None });
     check_ready(servers)?;
     match *request {
-        SalvageRequest::Get { chunk } => page.chunks.extend(unreadable(chunk, wire::ROOT, servers)),
+        SalvageRequest::Get { chunk } => page.chunks.extend(unreadable(chunk, wire::ROOT, damaged, servers)),
         SalvageRequest::List { top, after } => {
             state.attr(top)?;
             let mut files = 0;
             for (looked, chunk) in state.chunks().ids_after(after).enumerate() {
-                page.chunks
-                    .extend(unreadable(chunk, top, servers).inspect(|found| files += found.files.len()));
+                page.chunks.extend(
+                    unreadable(chunk, top, damaged, servers).inspect(|found| files += found.files.len()),
+                );
                 if looked == SCAN_PER_PAGE || files >= FILES_PER_PAGE {
                     page.next = Some(chunk);
                     break;
@@ -45,16 +74,33 @@ pub fn answer(request: &SalvageRequest, servers: Servers<'_>) -> Result<MdsReply
             }
         }
         SalvageRequest::Ancestors { chunk } => {
-            let found = ancestors::reachable(queries::ancestors(state, chunk), servers.registry);
-            let with_base = |ancestor: Ancestor| {
+            let mut all = Vec::from_iter(next_base(chunk, chunk, servers));
+            for ancestor in ancestors::reachable(queries::ancestors(state, chunk), servers.registry) {
                 let base = state.chunks().coded().base_of(ancestor.chunk);
-                (ancestor, base.and_then(|(id, _)| reachable_base(id, servers)))
-            };
-            return Ok(MdsReply::Ancestors(found.into_iter().map(with_base).collect()));
+                all.extend(next_base(ancestor.chunk, chunk, servers));
+                all.push((ancestor, base.and_then(|(id, _)| reachable_base(id, servers))));
+            }
+            return Ok(MdsReply::Ancestors(all));
         }
         SalvageRequest::Replace(_) => unreachable!("it is no query"),
     }
     Ok(MdsReply::Unreadable(Box::new(page)))
+}
+
+/// The base that `rebased` is being rebased to, as [`SalvageRequest::Ancestors`] tells it for the chunk `asked`.
+fn next_base(
+    rebased: ChunkId,
+    asked: ChunkId,
+    servers: Servers<'_>,
+) -> Option<(Ancestor, Option<PlacedBase>)> {
+    let state = servers.state;
+    let base = state.chunks().coded().next_base(rebased)?;
+    let is_own = rebased == asked && queries::is_base_own(state, asked, base);
+    let (epoch, last_sequence) = (state.chunk(rebased)?.epoch, (!is_own).then_some(Sequence(0)));
+    Some((
+        Ancestor { chunk: rebased, epoch, last_sequence, replicas: Vec::new() },
+        reachable_base(base, servers),
+    ))
 }
 
 fn check_ready(servers: Servers<'_>) -> Result<(), Refusal> {
@@ -80,18 +126,26 @@ fn freshness(view: &ChunkView, cs: CsId, servers: Servers<'_>) -> Freshness {
     }
 }
 
-/// `None` if all of the chunk can be read, or no file below `top` has it.
-fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<UnreadableChunk> {
+/// `None` if all of the chunk can be read, or no file below `top` has it. Only the header tells which base the chunk reads,
+/// so the command may still find that nothing is lost.
+fn unreadable(
+    chunk: ChunkId,
+    top: FileId,
+    damaged: &DamagedChunks,
+    servers: Servers<'_>,
+) -> Option<UnreadableChunk> {
     let Servers { state, registry, now, .. } = servers;
     let view = state.chunk(chunk)?;
     let is_up = |cs: CsId, id: ChunkId| registry.conn_for(cs, id).is_some();
     let is_online = view.in_sync().any(|cs| is_up(cs, chunk));
-    let base = state.chunks().coded().base_of(chunk).filter(|(_, record)| record.sealed.is_some());
+    let coded = state.chunks().coded();
+    let base = coded.base_of(chunk).map(|(id, _)| id);
     let is_active = |fragment: &Fragment| servers.fitness(fragment.cs).serves();
-    let lacking = base.filter(|(_, record)| record.spare(|f| is_active(f) && !f.is_damaged) < 0);
-    if is_online && lacking.is_none() && state.chunks().losses().of(chunk).next().is_none()
-        || !queries::is_used_below(state, chunk, top)
-    {
+    let records = coded.bases_of(chunk).filter_map(|id| coded.base(id));
+    let lacking =
+        Vec::from_iter(records.filter(|record| record.spare(|f| is_active(f) && !f.is_damaged) < 0));
+    let is_lossy = state.chunks().losses().of(chunk).next().is_some() || damaged.may_be_lossy(&view, servers);
+    if is_online && lacking.is_empty() && !is_lossy || !queries::is_used_below(state, chunk, top) {
         return None;
     }
     let left_at =
@@ -104,7 +158,7 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
     let members = || view.replicas.iter().map(|(cs, _)| *cs);
     let mut sources: Vec<SalvageSource> = members().filter(|cs| is_up(*cs, chunk)).map(source).collect();
     sources.sort_by_key(|s| (s.freshness, view.role_of(s.cs) != Some(Role::InSync), Reverse(left_at(s.cs))));
-    let fragments = lacking.iter().flat_map(|(_, record)| &record.fragments);
+    let fragments = lacking.iter().flat_map(|record| &record.fragments);
     let mut down = if is_online { Vec::new() } else { keepers(&view, servers) };
     down.extend(fragments.filter(|f| f.cs != NO_SERVER && !is_active(f)).map(|f| f.cs));
     down.sort_unstable();
@@ -125,8 +179,8 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
         sources,
         obstacle: obstacle(chunk, is_online, &down, servers),
         down: down.iter().map(|cs| (*cs, registry.away(*cs, now).unwrap_or_default().as_secs())).collect(),
-        base: base.and_then(|(id, _)| reachable_base(id, servers)),
-        is_base_own: queries::is_base_own(state, chunk),
+        base: base.and_then(|id| reachable_base(id, servers)),
+        is_base_own: base.is_some_and(|id| queries::is_base_own(state, chunk, id)),
     })
 }
 
@@ -187,6 +241,7 @@ fn obstacle(chunk: ChunkId, is_online: bool, down: &[CsId], servers: Servers<'_>
 pub fn replace(
     requester: Requester,
     salvaged: &Salvaged,
+    damaged: &DamagedChunks,
     registry: &CsRegistry,
     sessions: &Sessions,
     cx: &mut Context<'_>,
@@ -196,7 +251,7 @@ pub fn replace(
     if cx.refuses(requester, check_ready(servers)) {
         return;
     }
-    let found = unreadable(chunk, wire::ROOT, servers).filter(|found| found.is_online == was_online);
+    let found = unreadable(chunk, wire::ROOT, damaged, servers).filter(|found| found.is_online == was_online);
     let (Some(found), Some(view)) = (found, state.chunk(chunk)) else {
         return cx.refuse(
             requester,

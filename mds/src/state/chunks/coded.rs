@@ -13,7 +13,7 @@ use crate::state::verify::{ROW_HAS_CHUNK, Report, require};
 use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{ChunkId, CsId};
+use wire::{ChunkId, CsId, FileId};
 
 /// The most rows in [`Coded::births`].
 const MAX_BIRTHS: usize = 32;
@@ -49,6 +49,7 @@ pub(in crate::state) enum CodedRows {
     DataExtents(Vec<(ChunkId, u32)>),
     Thaws(Vec<(ChunkId, u64)>),
     Births(Vec<(ChunkId, u64)>),
+    Disks(Vec<(ChunkId, FileId)>),
 }
 
 #[derive(Clone, Default)]
@@ -67,6 +68,8 @@ pub struct Coded {
     thaws: CowMap<ChunkId, u64>,
     /// The newest id at some Unix times in ms. Ids only grow, so these few rows give the age of every chunk and base.
     births: CowMap<ChunkId, u64>,
+    /// The disk that each base was sealed from, from feature level 10 on. It may be gone.
+    disks: CowMap<ChunkId, FileId>,
     /// Base and chunk.
     users: CowSet<(ChunkId, ChunkId)>,
     copies: CowSet<(CsId, ChunkId)>,
@@ -91,7 +94,17 @@ impl Coded {
 
     /// Whether the header of a chunk may name this base.
     pub fn may_read(&self, chunk: ChunkId, base: ChunkId) -> bool {
-        [self.base_of(chunk).map(|(id, _)| id), self.next_base(chunk)].contains(&Some(base))
+        self.bases_of(chunk).any(|id| id == base)
+    }
+
+    /// The bases that the header of a chunk may name, the older one first.
+    pub fn bases_of(&self, chunk: ChunkId) -> impl Iterator<Item = ChunkId> + use<> {
+        self.base_of(chunk).map(|(id, _)| id).into_iter().chain(self.next_base(chunk))
+    }
+
+    /// `None` for a base from before level 10, or from before a recovery of the metadata.
+    pub fn disk_of(&self, base: ChunkId) -> Option<FileId> {
+        self.disks.get(&base).copied()
     }
 
     /// Whether a chunk is older than the one that its base was sealed from. Its overlay then holds older data than the base.
@@ -211,6 +224,7 @@ impl Coded {
             CodedRows::DataExtents(rows) => self.data_extents.extend(rows),
             CodedRows::Thaws(rows) => self.thaws.extend(rows),
             CodedRows::Births(rows) => self.births.extend(rows),
+            CodedRows::Disks(rows) => self.disks.extend(rows),
         }
     }
 
@@ -238,6 +252,7 @@ impl Coded {
             self.bases.insert(id, record);
         } else {
             self.sources.remove(&id);
+            self.disks.remove(&id);
         }
         left.retain(|copy| !self.copies.contains(copy));
         left
@@ -271,6 +286,10 @@ impl Coded {
 
     pub(in crate::state) fn note_source(&mut self, base: ChunkId, source: ChunkId) {
         self.sources.insert(base, source);
+    }
+
+    pub(in crate::state) fn note_disk(&mut self, base: ChunkId, disk: FileId) {
+        self.disks.insert(base, disk);
     }
 
     pub(in crate::state) fn set_data_extents(&mut self, chunk: ChunkId, extents: Option<u32>) {
@@ -330,7 +349,7 @@ impl Coded {
         fn block(rows: CodedRows) -> Block {
             Block::Coded(Box::new(rows))
         }
-        let Coded { bases, links, outgrown, rebases, sources, data_extents, thaws, births, .. } =
+        let Coded { bases, links, outgrown, rebases, sources, data_extents, thaws, births, disks, .. } =
             self.clone();
         sections.add(
             Order::Coded,
@@ -352,6 +371,10 @@ impl Coded {
             of_map(births, ROWS, |id, at_ms| (*id, *at_ms), |rows| block(CodedRows::Births(rows))),
         ];
         of_level_9.into_iter().for_each(|section| sections.add(Order::Coded, section));
+        sections.add(
+            Order::Coded,
+            of_map(disks, ROWS, |base, disk| (*base, *disk), |rows| block(CodedRows::Disks(rows))),
+        );
     }
 
     pub(super) fn verify(&self, records: &Table<ChunkId, ChunkRecord>, report: &mut Report) {
@@ -387,7 +410,7 @@ impl Coded {
                 "chunk {chunk}"
             );
         }
-        for base in self.sources.keys() {
+        for base in self.sources.keys().chain(self.disks.keys()) {
             require!(report, self.bases.contains_key(base), "only a base has a source", "base {base}");
         }
         let mut totals = Totals::default();

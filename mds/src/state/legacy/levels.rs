@@ -188,7 +188,7 @@ stored_levels! {
     MergePhase { L7: Pairing, Removing, Adding; }
     UsageRows { L9: Head, Open, Parts, Bytes; }
     AncestryRows { L8: Descents, Writable, Retired; }
-    CodedRows { L5: Bases, Links, Outgrown; L9: Rebases, Sources, DataExtents, Thaws, Births; }
+    CodedRows { L5: Bases, Links, Outgrown; L9: Rebases, Sources, DataExtents, Thaws, Births; L10: Disks; }
     Stage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
 }
 

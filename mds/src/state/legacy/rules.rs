@@ -88,6 +88,11 @@ impl EntryRules {
         self.0 >= FeatureLevel::L9
     }
 
+    /// Whether a base remembers the disk that it was sealed from.
+    pub fn records_disks_of_bases(self) -> bool {
+        self.0 >= FeatureLevel::L10
+    }
+
     /// Whether a migration's target makes the first standby its source if the disk has no holder.
     pub fn announces_booting_sources(self) -> bool {
         self.0 >= FeatureLevel::L9

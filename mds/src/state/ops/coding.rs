@@ -160,6 +160,10 @@ fn end_seal(tables: &mut Tables, chunk: ChunkId, base: ChunkId, sealed: &Option<
     }
     let record = BaseRecord { sealed: sealed.clone(), ..record.clone() };
     put_base(tables.chunks, tables.cluster, base, Some(record), tables.effects);
+    if tables.cluster.rules().records_disks_of_bases() {
+        let file = tables.chunks.get(chunk).expect("a link keeps its chunk").file;
+        tables.chunks.coded_mut().note_disk(base, tables.snapshots.origin_of(file).unwrap_or(file));
+    }
     match (rebase, sealed) {
         (None, _) => {
             enter_stage(tables, chunk, sealed.as_ref().map(|_| new_link(base, Stage::Attaching)), None)

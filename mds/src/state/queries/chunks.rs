@@ -154,15 +154,16 @@ pub fn is_used_below(state: &State, chunk: ChunkId, top: FileId) -> bool {
     top == wire::ROOT || state.chunks().each_file_of(chunk).any(is_below)
 }
 
-/// Whether all chunks that use this chunk's base are of one file and its snapshots.
-pub fn is_base_own(state: &State, chunk: ChunkId) -> bool {
-    let disk = |file: FileId| state.snapshots().origin_of(file).unwrap_or(file);
-    let own: Vec<FileId> = state.chunks().files_of(chunk).into_iter().map(disk).collect();
-    let is_own =
-        |user: ChunkId| state.chunks().files_of(user).into_iter().any(|file| own.contains(&disk(file)));
-    state
-        .chunks()
-        .coded()
-        .base_of(chunk)
-        .is_some_and(|(base, _)| state.chunks().coded().users_of(base).all(is_own))
+/// Whether every block of a base may be shown to all files of a chunk, also the blocks that its overlay has hidden.
+///
+/// The other users of the base prove nothing: the disk that wrote it may be deleted.
+pub fn is_base_own(state: &State, chunk: ChunkId, base: ChunkId) -> bool {
+    let coded = state.chunks().coded();
+    let sealed = coded.base(base).and_then(|record| record.sealed.as_ref());
+    let hides_nothing = (coded.base_link(chunk).zip(sealed))
+        .is_some_and(|(link, sealed)| link.base == base && link.usage.base_blocks == sealed.data_blocks);
+    let Some(disk) = coded.disk_of(base) else { return hides_nothing };
+    let is_of_disk = |file: FileId| state.snapshots().origin_of(file).unwrap_or(file) == disk;
+    let files = || state.chunks().each_file_of(chunk);
+    files().all(is_of_disk) || hides_nothing && files().any(is_of_disk)
 }

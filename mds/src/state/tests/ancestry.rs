@@ -5,7 +5,7 @@ use super::*;
 use wire::Sequence;
 
 /// A disk whose one chunk is on three servers.
-fn bench() -> (Bench, ChunkId) {
+pub(super) fn bench() -> (Bench, ChunkId) {
     let mut b = Bench::new();
     let (file, chunk) = b.chunk();
     b.release(ME, file, b.state.namespace().last_writer(file), Some(1));
@@ -13,7 +13,7 @@ fn bench() -> (Bench, ChunkId) {
 }
 
 /// Writes to a file that shares its chunk, and closes it. Returns the fork.
-fn fork(b: &mut Bench, path: &str, sequence: u64) -> ChunkId {
+pub(super) fn fork(b: &mut Bench, path: &str, sequence: u64) -> ChunkId {
     let (lease, shared) = b.open_to_write(b.at(path));
     let to = b.only_fork();
     shared.in_sync().for_each(|cs| b.forked(cs.0, to, Some(sequence)));

@@ -621,8 +621,8 @@ fn state_at_level_5() -> State {
             (ChunkId(2), Outgrown { times: 3, base }),
         ]),
     ];
-    covers!(rows.iter().chain(&rebase_rows()), CodedRows: Bases | Links | Outgrown | Rebases | Sources | DataExtents
-        | Thaws | Births);
+    covers!(rows.iter().chain(&rebase_rows()).chain([&disk_rows()]), CodedRows: Bases | Links | Outgrown | Rebases | Sources | DataExtents
+        | Thaws | Births | Disks);
     load(&mut state, rows.map(|rows| Block::Coded(Box::new(rows))));
     state
 }
@@ -635,6 +635,16 @@ fn rebase_rows() -> [CodedRows; 5] {
         CodedRows::Thaws(vec![(ChunkId(1), 5)]),
         CodedRows::Births(vec![(ChunkId(6), 7)]),
     ]
+}
+
+fn disk_rows() -> CodedRows {
+    CodedRows::Disks(vec![(ChunkId(20), FileId(8)), (ChunkId(30), FileId(9))])
+}
+
+#[test]
+fn the_disks_of_bases_have_their_golden_bytes() {
+    let block = Block::Coded(Box::new(disk_rows()));
+    check("disks-of-bases", vec![(block.stored_level(), "Coded", wire::encode!(&block).into_vec())]);
 }
 
 fn witness_place() -> crate::state::MdsPlace {

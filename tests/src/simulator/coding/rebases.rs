@@ -164,6 +164,26 @@ pub fn overdue_rebase_gets_a_share(seed: u64) -> Result<(), String> {
     Ok(())
 }
 
+/// A base loses M+1 servers before the replicas have given up a block. The chunk must not go on counting as unreadable.
+pub fn lost_base_is_left(seed: u64) -> Result<(), String> {
+    let mut disk = Disk::new(seed)?;
+    disk.write(0..EXTENTS, 1)?;
+    disk.cluster.set_up_encoding(0)?;
+    let worker = disk.await_step(("seal", "end"))?;
+    let (base, cluster) = (disk.only_base()?, &mut disk.cluster);
+    let holders = |cluster: &Cluster| Some(cluster.newest_state()?.chunks().coded().base(base)?.holders());
+    let servers = holders(cluster).ok_or("no base")?;
+    let others = (0..cluster.cs.len()).filter(|n| *n != worker && servers.contains(&cluster.cs[*n].id));
+    for n in Vec::from_iter(others.take(usize::from(ENCODING.parity) + 1)) {
+        cluster.crash(Place::Cs(n), CrashKind::Power);
+    }
+    cluster.run_for(WITHIN)?;
+    if holders(cluster).is_some() {
+        return Err(format!("the chunk keeps a base that is lost{}", cluster.explain_coding()));
+    }
+    disk.verify()
+}
+
 /// M servers are lost at one step of the rebase. The seed chooses the step.
 pub fn snapshots_are_rebased(seed: u64) -> Result<(), String> {
     let mut disk = Disk::with_snapshots(seed)?;

@@ -23,6 +23,12 @@ pub enum Error {
     DamagedInTransit { addr: SocketAddr },
     #[error("a chunk that it was forked from has changed meanwhile: repeat the command")]
     AncestorChanged,
+    #[error("it is being converted or trimmed: repeat the command")]
+    HeaderChanges,
+    #[error("the master does not know its base at present: repeat the command")]
+    UnknownBase,
+    #[error("CS#{0} has returned meanwhile: repeat the command")]
+    ServerReturned(CsId),
     #[error("the new chunk has no primary")]
     NoPrimary,
     #[error("CS#{cs}: {status}")]

@@ -77,11 +77,14 @@ pub fn run(
     let mut session = Session::default();
     let waits_until = Instant::now() + OBSTACLES_END;
     for mut chunk in chunks {
+        let mut report = || read_all(link, &chunk, &mut |_, _, _| Ok(()));
         let losses = match mode {
-            Mode::Replace => replace(link, &mut session, &mut chunk, waits_until),
-            Mode::Report => {
-                read_all(link, &chunk, &mut |_, _, _| Ok(())).map(|losses| if_needed(&chunk, losses))
+            Mode::Report => report(),
+            // Nobody is told to stop a guest that can read all of the chunk.
+            Mode::Replace if chunk.is_online && chunk.obstacle.is_some() && matches!(report(), Ok(None)) => {
+                Ok(None)
             }
+            Mode::Replace => replace(link, &mut session, &mut chunk, waits_until),
         };
         progress(length_of(&chunk));
         findings.extend(losses.transpose().map(|losses| Finding { chunk, losses }));
@@ -111,23 +114,16 @@ pub fn length_of(chunk: &UnreadableChunk) -> u64 {
     longest.saturating_sub(start_of(chunk)).min(chunk.chunk_bytes.into())
 }
 
-/// `None` if the chunk's lost blocks have been written since, and nothing else is wrong.
-fn if_needed(chunk: &UnreadableChunk, losses: Losses) -> Option<Losses> {
-    let lacks_fragments = chunk.base.as_ref().is_some_and(|placed| {
-        let up = placed.places.iter().filter(|place| place.addr.port() != 0);
-        up.count() < placed.base.geometry.encoding.data.into()
-    });
-    (!chunk.is_online || lacks_fragments || !losses.is_empty()).then_some(losses)
-}
-
-/// Gives `take` each piece, with its first block.
+/// Gives `take` each piece, with its first block. `None` if the chunk needs no salvage: its lost blocks have been written
+/// since, or the base that lacks fragments is not the one that it reads.
 fn read_all(
     link: &mut MdsLink,
     chunk: &UnreadableChunk,
     take: &mut dyn FnMut(&mut MdsLink, u32, &[u8]) -> Result,
-) -> Result<Losses> {
+) -> Result<Option<Losses>> {
     let ancestors = link.ask(ask::ListAncestors { chunk: chunk.chunk })?;
     let mut reader = Reader::new(link, chunk, &ancestors)?;
+    let lacks_fragments = chunk.is_online && reader.lacks_fragments()?;
     let blocks = length_of(chunk).div_ceil(BLOCK) as u32;
     let mut losses = Losses::new();
     for first in (0..blocks).step_by(PIECE_BLOCKS as usize) {
@@ -143,7 +139,7 @@ fn read_all(
     // Only the metadata has vouched for these ancestors, and a file may have begun to write to one meanwhile.
     let vouched_for = |all: &[(Ancestor, Option<PlacedBase>)]| -> BTreeSet<ChunkId> {
         all.iter()
-            .filter(|(ancestor, _)| ancestor.last_sequence.is_none())
+            .filter(|(ancestor, _)| ancestor.last_sequence.is_none() && !ancestor.replicas.is_empty())
             .map(|(ancestor, _)| ancestor.chunk)
             .collect()
     };
@@ -151,7 +147,7 @@ fn read_all(
     {
         return Err(Error::AncestorChanged);
     }
-    Ok(losses)
+    Ok((!chunk.is_online || lacks_fragments || !losses.is_empty()).then_some(losses))
 }
 
 /// Updates `chunk`. `None` if it needs no salvage any more.
@@ -196,7 +192,15 @@ fn describe(link: &mut MdsLink, chunk: &mut UnreadableChunk) -> Result<bool> {
 fn replace_with(link: &mut MdsLink, copy: &mut Copy, chunk: &UnreadableChunk) -> Result<Option<Losses>> {
     copy.stay_writable_for(chunk.oldest_lease);
     let losses = read_all(link, chunk, &mut |link, first, data| copy.write(link, first, data))?;
-    let Some(losses) = if_needed(chunk, losses) else { return Ok(None) };
+    let Some(losses) = losses else { return Ok(None) };
+    // The master refuses only if the whole chunk has become readable.
+    let mut now = chunk.clone();
+    if !describe(link, &mut now)? {
+        return Ok(None);
+    }
+    if let Some((cs, _)) = chunk.down.iter().find(|(cs, _)| now.down.iter().all(|(still, _)| still != cs)) {
+        return Err(Error::ServerReturned(*cs));
+    }
     let count = |wanted| {
         losses.iter().filter(|(_, quality)| *quality == wanted).map(|(run, _)| run.len() as u32).sum()
     };

@@ -1,8 +1,11 @@
 //! Chooses each block of a chunk: from the first replica that can read it, then from those of its ancestors, then from
-//! the base, or else it is lost.
+//! a base of its own, or else it is lost.
+//!
+//! Invariant: a hole is judged by a header that was the same before and after the hole was read. Jobs change the header
+//! and then make holes, without a new epoch.
 
 use super::base::BaseReader;
-use super::{Error, Result};
+use super::{Error, MAX_REPEATS, Result};
 use admin::mds_link::MdsLink;
 use shards::{BLOCK_BYTES, Buf};
 use std::net::SocketAddr;
@@ -66,6 +69,7 @@ impl Piece {
 }
 
 /// What the holes of a replica read as.
+#[derive(PartialEq)]
 enum Holes {
     Zeros,
     /// These blocks are those of this base, and the others zeros.
@@ -79,15 +83,42 @@ struct Source<'a> {
     id: (ChunkId, Epoch),
     ancestor: Option<&'a Ancestor>,
     quality: Quality,
-    holes: Holes,
+    /// `None` if it may never have been complete.
+    holes: Option<Holes>,
+}
+
+impl Source<'_> {
+    /// Also makes `holes` fit the piece.
+    fn fetch(&mut self, link: &mut MdsLink, blocks: &Range<u32>) -> Result<Option<Piece>> {
+        for _ in 0..MAX_REPEATS {
+            let piece = Piece::fetch(link, self.addr, self.id, blocks.clone())?;
+            let Some(before) = &mut self.holes else { return Ok(piece) };
+            let after = holes_of(link, self.addr, self.id)?;
+            if after == *before {
+                return Ok(piece);
+            }
+            *before = after;
+        }
+        Err(Error::HeaderChanges)
+    }
+
+    /// The base that its header names, if it has all acknowledged writes.
+    fn current_base(&self) -> Option<ChunkId> {
+        match self.holes {
+            Some(Holes::Overlay(base, _)) if self.quality == Quality::Current => Some(base),
+            _ => None,
+        }
+    }
 }
 
 pub struct Reader<'a> {
     /// The best first.
     sources: Vec<Source<'a>>,
     bases: Vec<BaseReader<'a>>,
-    /// The base that may stand in for an overlay that is lost.
-    own_base: Option<ChunkId>,
+    /// All that the master has named, also those without an intact table.
+    placed: Vec<&'a PlacedBase>,
+    /// Those that may stand in for an overlay that is lost, the newer one first.
+    own_bases: Vec<ChunkId>,
 }
 
 fn holes_of(link: &mut MdsLink, addr: SocketAddr, (chunk, epoch): (ChunkId, Epoch)) -> Result<Holes> {
@@ -117,45 +148,59 @@ impl<'a> Reader<'a> {
             let quality =
                 if source.freshness == Freshness::Current { Quality::Current } else { Quality::Old };
             let holes = match source.freshness {
-                Freshness::Partial => Holes::Unknown,
-                Freshness::Current | Freshness::Stale => holes_of(link, source.addr, id)?,
+                Freshness::Partial => None,
+                Freshness::Current | Freshness::Stale => Some(holes_of(link, source.addr, id)?),
             };
             sources.push(Source { addr: source.addr, id, ancestor: None, quality, holes });
         }
         for (ancestor, _) in ancestors {
             for &(_, addr) in &ancestor.replicas {
                 let id = (ancestor.chunk, ancestor.epoch);
-                let holes = holes_of(link, addr, id)?;
+                let holes = Some(holes_of(link, addr, id)?);
                 sources.push(Source { addr, id, ancestor: Some(ancestor), quality: Quality::Old, holes });
             }
         }
+        let placed = Vec::from_iter(chunk.base.iter().chain(ancestors.iter().flat_map(|(_, base)| base)));
         let mut bases: Vec<BaseReader> = Vec::new();
-        for placed in chunk.base.iter().chain(ancestors.iter().flat_map(|(_, base)| base)) {
+        for placed in &placed {
             if bases.iter().all(|reader| reader.id() != placed.base.id) {
                 bases.extend(BaseReader::new(link, placed)?);
             }
         }
-        let own_base = chunk.base.as_ref().filter(|_| chunk.is_base_own).map(|placed| placed.base.id);
-        Ok(Reader { sources, bases, own_base })
+        let next = ancestors.iter().filter(|(of, _)| of.chunk == chunk.chunk && of.last_sequence.is_none());
+        let own = next.flat_map(|(_, base)| base).chain(chunk.base.iter().filter(|_| chunk.is_base_own));
+        Ok(Reader { sources, bases, placed, own_bases: own.map(|placed| placed.base.id).collect() })
+    }
+
+    /// Whether too few fragments are up of the base that a current header names.
+    pub fn lacks_fragments(&self) -> Result<bool> {
+        let Some(named) = self.sources.iter().find_map(Source::current_base) else { return Ok(false) };
+        let placed = self.placed.iter().find(|placed| placed.base.id == named).ok_or(Error::UnknownBase)?;
+        let up = placed.places.iter().filter(|place| place.addr.port() != 0);
+        Ok(up.count() < placed.base.geometry.encoding.data.into())
     }
 
     /// The data, with zeros for what is lost, and the quality of each block.
     pub fn read(&mut self, link: &mut MdsLink, blocks: Range<u32>) -> Result<(Vec<u8>, Vec<Quality>)> {
         let mut data = vec![0; blocks.len() * BLOCK_BYTES];
         let mut qualities = vec![Quality::Lost; blocks.len()];
-        for source in &self.sources {
+        for source in &mut self.sources {
             if !qualities.contains(&Quality::Lost) {
                 break;
             }
-            let Some(piece) = Piece::fetch(link, source.addr, source.id, blocks.clone())? else { continue };
+            let Some(piece) = source.fetch(link, &blocks)? else { continue };
             if source.ancestor.is_some_and(|ancestor| !ancestor.predates_fork(piece.version)) {
                 continue;
             }
+            // A backfill that has stopped may have copied a discard, and not yet the bit that hides the base's block.
+            // Such a replica tells no version.
+            let is_whole = source.quality == Quality::Current || piece.version != Version::default();
             for (block, to, quality) in missing(&blocks, &mut data, &mut qualities) {
-                let is_found = match (piece.block(block), &source.holes) {
+                let is_found = match (piece.block(block), source.holes.as_ref().unwrap_or(&Holes::Unknown)) {
                     ((BlockCrc::GONE, _), _) | ((BlockCrc::HOLE, _), Holes::Unknown) => false,
                     ((BlockCrc::HOLE, _), Holes::Overlay(base, visible)) if visible.contains(block) => {
-                        let reader = self.bases.iter_mut().find(|reader| reader.id() == *base);
+                        let may_show = is_whole || self.own_bases.contains(base);
+                        let reader = self.bases.iter_mut().find(|reader| may_show && reader.id() == *base);
                         reader.map_or(Ok(false), |reader| reader.read(link, block, to))?
                     }
                     ((_, bytes), _) => {
@@ -166,7 +211,8 @@ impl<'a> Reader<'a> {
                 *quality = if is_found { source.quality } else { Quality::Lost };
             }
         }
-        if let Some(base) = self.bases.iter_mut().find(|reader| Some(reader.id()) == self.own_base) {
+        for own in &self.own_bases {
+            let Some(base) = self.bases.iter_mut().find(|reader| reader.id() == *own) else { continue };
             for (block, to, quality) in missing(&blocks, &mut data, &mut qualities) {
                 *quality = if base.read(link, block, to)? { Quality::Old } else { Quality::Lost };
             }

@@ -76,6 +76,8 @@ enum Order {
     Rebase(ChunkId),
     /// A measurement that tells which base the header names, after a rebase to this one was given up.
     EndRebase(ChunkId),
+    /// A measurement that ends a rebase if the header names this base already. The old one can't be read.
+    CheckRebase(ChunkId),
     Thaw,
     Confirm,
 }
@@ -96,7 +98,7 @@ impl Order {
     }
 
     fn only_measures(self) -> bool {
-        matches!(self, Order::Measure | Order::EndRebase(_) | Order::Confirm)
+        matches!(self, Order::Measure | Order::EndRebase(_) | Order::CheckRebase(_) | Order::Confirm)
     }
 }
 
@@ -470,7 +472,7 @@ impl Converter {
             return Outlook::Again;
         }
         let Some(shard) = shard.filter(|_| !jobs.is_paused(chunk, cx.now())) else {
-            return self.later(chunk);
+            return self.later_unless_rebasing(chunk, state);
         };
         let Some(task) = task else {
             return self.look_at_replicated(&view, shard.1, world, jobs, scheduler, cx);
@@ -479,6 +481,8 @@ impl Converter {
         let wish = queries::wish_of_chunk(state, chunk);
         let is_measured = self.seen.get(&chunk).is_none_or(|seen| seen.is_settled);
         let verdict = match order {
+            // The replicas may still have all data. A thaw then needs no fragment, and frees the chunk of the base.
+            Order::Attach if is_lost(link.base, world) => Verdict::Thaw { is_outgrown: false },
             Order::Attach | Order::Measure => self.verdict(&view, link, wish, cx),
             _ => Verdict::Keep,
         };
@@ -507,6 +511,10 @@ impl Converter {
             (Order::Measure, _) if is_measured => return Outlook::Done,
             (Order::Rebase(to), _) if cost::is_unwanted(link, wish, state) || is_lost(to, world) => {
                 ChunkStep::GiveUpRebase
+            }
+            (Order::Rebase(to), _) if is_check_due(chunk, link.base, to, world, jobs) => {
+                let task = ConvertTask { order: Order::CheckRebase(to), ..task };
+                return self.start(&view, task, shard, world, jobs, scheduler, cx);
             }
             _ => return self.start(&view, task, shard, world, jobs, scheduler, cx),
         };
@@ -569,10 +577,12 @@ impl Converter {
             }
             _ if order.only_measures() && !may_measure(shard.1, jobs) => return Outlook::Again,
             _ if !order.only_measures() && !may_convert(shard.1, world, scheduler) => return Outlook::Again,
-            Order::Measure | Order::EndRebase(_) | Order::Confirm => Conversion::Measure,
+            Order::Measure | Order::EndRebase(_) | Order::CheckRebase(_) | Order::Confirm => {
+                Conversion::Measure
+            }
             // The replicas give their blocks up only to a base that has all its redundancy.
             Order::Attach if !is_whole(link.base) => return self.later(chunk),
-            Order::Rebase(to) if !is_whole(to) => return self.later(chunk),
+            Order::Rebase(to) if !is_whole(to) => return self.later_unless_rebasing(chunk, state),
             Order::Attach => {
                 let unlinked = related_clones(chunk, state).filter(|other| coded.base_link(*other).is_none());
                 unlinked.for_each(|related_clone| self.add_begun(related_clone));
@@ -660,6 +670,11 @@ impl Converter {
     /// The chunk can't go on now. The scan does not know that somebody waits for it.
     fn later(&self, chunk: ChunkId) -> Outlook {
         if self.hurried.contains(&chunk) { Outlook::Again } else { Outlook::Done }
+    }
+
+    /// While a chunk has two bases, `health` judges it by the old one. So its rebase must not wait for the scan.
+    fn later_unless_rebasing(&self, chunk: ChunkId, state: &State) -> Outlook {
+        if state.chunks().coded().next_base(chunk).is_some() { Outlook::Again } else { self.later(chunk) }
     }
 
     fn look_at_replicated(
@@ -824,6 +839,13 @@ impl Converter {
             (Order::EndRebase(to), Some(base)) if [link.base, to].contains(&base.id) && is_counted => {
                 ChunkStep::Rebased { base: base.id, usage, data_extents }
             }
+            (Order::CheckRebase(to), Some(base)) if base.id == to && is_counted => {
+                ChunkStep::Rebased { base: to, usage, data_extents }
+            }
+            // The chunk keeps the new base too, which may have what the old one has lost.
+            (Order::CheckRebase(_), Some(base)) if base.id == link.base => {
+                return Err("too few fragments of its base are up".into());
+            }
             (Order::Thaw, None) => {
                 let bytes = u64::from(link.usage.base_blocks) * BLOCK_BYTES as u64;
                 self.written.extend(state.chunks().in_sync(chunk).map(|cs| (cs, bytes)));
@@ -878,7 +900,10 @@ fn is_change(
     let known = state.chunks().coded().data_extents_of(chunk);
     let wish = queries::wish_of_chunk(state, chunk);
     let verdict = |usage| cost::verdict(&view, Link { usage, ..link }, wish, false, state) == Verdict::Keep;
-    differs(usage.extents, link.usage.extents, base.data_extents / 64)
+    // Salvage trusts a base of which the last measurement has found no block hidden.
+    let begins_to_hide = link.usage.base_blocks == base.data_blocks && usage.base_blocks < base.data_blocks;
+    begins_to_hide
+        || differs(usage.extents, link.usage.extents, base.data_extents / 64)
         || differs(usage.base_blocks, link.usage.base_blocks, base.data_blocks / 32)
         || data_extents.is_some_and(|new| known.is_none_or(|old| differs(new, old, base.data_extents / 256)))
         || verdict(usage) != verdict(link.usage)
@@ -904,6 +929,16 @@ fn is_lost(base: ChunkId, world: &World<'_>) -> bool {
     let is_awaited = |cs| cs != NO_SERVER && world.fitness(cs).of_data() != Liveness::Offline;
     let record = world.servers.state.chunks().coded().base(base);
     record.is_none_or(|record| record.spare(|fragment| is_awaited(fragment.cs) && !fragment.is_damaged) < 0)
+}
+
+/// Whether a rebase should ask for the header, because the chunk may have left a base that can't be read. Such checks take
+/// turns with the job, which can end without the old base if a related chunk has compared the two.
+fn is_check_due(chunk: ChunkId, old: ChunkId, new: ChunkId, world: &World<'_>, jobs: &Jobs) -> bool {
+    let (servers, coded) = (world.servers, world.servers.state.chunks().coded());
+    let may_run = coded.base(new).is_some_and(|record| world.is_whole(record));
+    !servers.registry.in_grace(servers.now)
+        && coded.base(old).is_some_and(|record| !is_readable(record, servers))
+        && (!may_run || jobs.failures(chunk).is_multiple_of(2))
 }
 
 /// The chunks that are being rebased to a complete base.
