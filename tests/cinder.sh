@@ -45,8 +45,8 @@ for cs in cs1 cs2; do
     admin make-cs -r "$dir/$cs" -a 127.0.0.1 --shards 1 --capacity 4G > /dev/null
     pstorage-csd -r "$dir/$cs" --etc "$dir/admin" 2> "$dir/$cs.log" &
 done
-until admin health > /dev/null; do sleep 0.2; done
 admin set-attr / replicas=1 failure-domain=disk --yes > /dev/null
+until admin health > /dev/null; do sleep 0.2; done
 admin volume create /other-tenant 1G > /dev/null
 pstorage-mount -c pcs1 --etc "$dir/admin" "$dir/mnt"
 mkdir mnt/openstack

@@ -30,3 +30,4 @@ pub mod store;
 pub use coding::{BaseTable, CodingStats, JobStep};
 pub use metrics::figures;
 pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard, ShardMessage};
+pub use replication::acknowledged;

@@ -47,6 +47,7 @@ def start_storage():
     start("mds", "pstorage-mdsd -r /site/mds")
     admin(f"make-cs -r /site/cs -a {ADDRESS} --shards 1 --capacity 2G")
     start("cs", "pstorage-csd -r /site/cs")
+    wait_until("one replica is chosen", lambda: attempt("pstorage -c pcs1 set-attr / replicas=1").returncode == 0)
     wait_until("the cluster is healthy", lambda: attempt("pstorage -c pcs1 health").returncode == 0)
     admin("volume create /other-tenant 1G")
     admin("volume create /kubernetes/first 1M --parents")

@@ -33,6 +33,7 @@
 //! - a replica that is behind another one's watermark neither leads nor stays in sync;
 //! - messages of an epoch older than the known one are refused, and the known epoch never decreases.
 
+pub mod acknowledged;
 mod backfill;
 mod chain;
 mod chunk;

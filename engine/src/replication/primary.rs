@@ -22,7 +22,7 @@ use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
 use super::slow::Times;
 use super::version::{LossPolicy, SyncState, Verdict, version_of};
-use super::{BLOCK, copy, sharing, status_of};
+use super::{BLOCK, acknowledged, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
 use crate::store::{DiscardOp, Done, StoreError, WriteOp, WriteVersion};
 use shards::mutant::{Mutant, on};
@@ -931,6 +931,7 @@ impl Primary {
         cx.stats.writes += 1;
         if request.head.kind == Kind::Write && status == Status::Ok {
             cx.stats.write_bytes += request.blocks.len() as u64 * u64::from(BLOCK);
+            acknowledged::note(&self.set);
         }
         request.acknowledge(cx.out, status, sequence, self.watermark_for_reads(request));
     }

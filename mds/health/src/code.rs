@@ -120,6 +120,10 @@ codes! {
     RepairLoop "REPAIR_LOOP" Warning
         "see the logs of the target and of the chunk's primary ('explain CHUNK'): 'silent' and 'timed out' mean the \
          network between them, such as one cable of a bond; other errors mean a full or failing disk";
+    OneReplica "ONE_REPLICA" Warning
+        "run 'pstorage set-attr -R / replicas=3:2' if three hosts have room for that; to keep one replica, set replicas=1";
+    DomainsNotStrict "DOMAINS_NOT_STRICT" Warning
+        "see that enough failure domains have free space, and run 'pstorage set-config mds.alloc.strict_domains=1'";
     PolicyUnsatisfiable "POLICY_UNSATISFIABLE" Warning
         "add chunk servers, or change the attributes (set-attr -R)";
     EncodingUnsatisfiable "ENCODING_UNSATISFIABLE" Warning

@@ -52,6 +52,14 @@ pub struct Facts {
     pub drives: Vec<(CsId, ServerDrives)>,
     /// How many chunk servers take new chunks.
     pub accepting: Option<usize>,
+    /// The policies in use for which those servers are in too few failure domains.
+    pub without_domains: Vec<Policy>,
+    /// `mds.alloc.strict_domains` is off.
+    pub ignores_domains: bool,
+    /// Nobody is known to have set the replicas of the root.
+    pub has_unchosen_replicas: bool,
+    /// They rise as hosts join.
+    pub follows_hosts: bool,
     pub rooms: BTreeMap<CsId, crate::Room>,
     /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.
     pub policies: Vec<(Policy, String)>,

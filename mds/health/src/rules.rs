@@ -41,6 +41,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
         rules.paths();
         rules.identities();
         rules.chunks();
+        rules.redundancy();
         rules.new_data();
     } else {
         rules.unknown();
@@ -354,6 +355,23 @@ impl Rules<'_> {
         }
     }
 
+    fn redundancy(&mut self) {
+        if self.stat.default_policy.normal == 1 && self.facts.has_unchosen_replicas {
+            let cause = "files have one replica, so the loss of a disk loses data";
+            let mut condition = Code::OneReplica.raised(cause.into());
+            if self.facts.follows_hosts {
+                condition.remedy = "add chunk servers on more hosts, and the replicas follow; on one host run 'pstorage \
+                                    set-attr -R / replicas=2 failure-domain=disk', or set replicas=1 to keep one"
+                    .into();
+            }
+            self.raised.push(condition);
+        }
+        if self.facts.ignores_domains {
+            let cause = "a write may be stored in one failure domain only, if the others are full or down";
+            self.raise(Code::DomainsNotStrict, cause);
+        }
+    }
+
     fn new_data(&mut self) {
         let (stat, facts) = (self.stat, self.facts);
         if stat.fs.total_bytes > 0 && stat.fs.available_bytes == 0 {
@@ -377,6 +395,8 @@ impl Rules<'_> {
             unmet.extend(why_unmet(policy, &stat.cs, facts).map(|why| format!("{path} has {why}")));
             if accepting < usize::from(policy.minimum) {
                 refused.push(format!("{path} ({})", attributes(policy)));
+            } else if facts.without_domains.contains(policy) {
+                refused.push(format!("the failure domains of {path} ({})", attributes(policy)));
             }
         }
         self.raise_for(Code::PolicyUnsatisfiable, "", unmet);

@@ -1,8 +1,8 @@
 //! What the master does when a command has been applied: it answers those who wait, and carries out the effects.
 
 use super::Master;
-use super::chunks::forks;
 use super::chunks::sets::Group;
+use super::chunks::{allocation, forks};
 use super::clients::{delegations, leases};
 use super::servers::changes::Change;
 use crate::server::{Context, Waiter};
@@ -241,6 +241,12 @@ impl Master {
             Effect::ConfigChanged { key } if key == config::LEASE_TIMEOUT_MS => {
                 leases::tell_lease_timeout(&mut self.sessions, cx)
             }
+            Effect::StrictDomainsOffered => {
+                let policies =
+                    self.health.policies.in_use(cx.state, false).into_iter().map(|(policy, _)| policy);
+                allocation::offer_strict_domains(policies, &self.registry, cx)
+            }
+            Effect::ConfigChanged { key } if key == config::STRICT_DOMAINS => self.repair.scan_anew(cx.state),
             Effect::ConfigChanged { .. } => self.topology.invalidate(),
             Effect::RevokeLeases { .. }
             | Effect::LimitsChanged { .. }

@@ -94,7 +94,7 @@ impl Condition {
     /// Without regard to the base of a coded chunk.
     pub(super) fn of_replicas(view: &ChunkView, around: &Surroundings<'_>) -> Condition {
         let is_there = |cs: &CsId| (around.live)(*cs) == Liveness::Active;
-        let (normal, minimum) = (usize::from(view.policy.normal), usize::from(view.policy.minimum));
+        let (normal, minimum) = (usize::from(view.policy.normal), view.write_minimum());
         let in_sync = view.in_sync().count();
         let usable = view.in_sync().filter(is_there).count();
         let stale = view.with_role(Role::Stale).count();
@@ -210,6 +210,7 @@ mod tests {
             in_sync_until: Vec::new(),
             policy,
             is_shared: false,
+            lacks_domains: false,
         };
         let server = |cs: CsId| CsView { cs, host_id: [cs.0 as u8 % 2; 16], ..CsView::default() };
         let servers: BTreeMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();

@@ -64,7 +64,14 @@ impl Report<'_, '_> {
         let encodings = self.encodings(shows_paths);
         let abandoned_copies = queries::interrupted_copies(cx.state, cx.wall_ms())
             .filter(|(_, idle)| *idle >= COPY_ABANDONED_AFTER);
+        let policies = watch.policies.in_use(cx.state, shows_paths);
+        let accepting: Vec<CsId> = views.values().filter(accepts).map(|view| view.cs).collect();
+        let in_use = policies.iter().map(|(policy, _)| *policy).chain([cx.state.namespace().root_policy()]);
         Facts {
+            without_domains: in_use.filter(|policy| servers.lack_domains(policy, &accepting)).collect(),
+            ignores_domains: cx.state.cluster().config_number(config::STRICT_DOMAINS) == 0,
+            has_unchosen_replicas: !cx.state.namespace().has_chosen_replicas(),
+            follows_hosts: cx.state.namespace().root_follows_hosts(),
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
             is_counting: self.is_counting(),
@@ -85,9 +92,9 @@ impl Report<'_, '_> {
             causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusions.cause(*cs)?))).collect(),
             drives: self.notable_drives(stat),
             late_scrubs: watch.late_scrubs(now),
-            accepting: Some(views.values().filter(accepts).count()),
+            accepting: Some(accepting.len()),
             rooms: views.values().map(|view| (view.cs, room(view))).collect(),
-            policies: watch.policies.in_use(cx.state, shows_paths),
+            policies,
             per_domain: cx.state.namespace().root_policy().per_domain,
             sites: self.two_sites(),
             witnesses: stat

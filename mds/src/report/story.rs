@@ -180,6 +180,13 @@ impl Teller<'_> {
                     ));
                 }
             }
+            ChunkState::Blocked if c.usable >= usize::from(view.policy.minimum) => wrong.push(format!(
+                "The replicas that are up and in sync ({}) are in too few failure domains ({}) for the minimum of {}, so \
+                 writes wait for a replica in another one.",
+                list(&there),
+                view.policy.domain,
+                view.policy.minimum
+            )),
             ChunkState::Blocked => wrong.push(format!(
                 "The chunk has only {} up and in sync ({}); the minimum is {}, so writes wait. {}",
                 plural(c.usable, "replica"),
@@ -403,6 +410,7 @@ mod tests {
             in_sync_until: vec![(CsId(2), Epoch(3))],
             policy: Policy { normal: 2, minimum: 2, tier: 0, domain: FailureDomain::Disk, per_domain: 0 },
             is_shared: false,
+            lacks_domains: false,
         };
         let servers = BTreeMap::<CsId, CsView>::new();
         let tell = |view: &ChunkView, stage: Stage, away: &[u32]| {

@@ -208,10 +208,10 @@ impl<'a> Planner<'a> {
         let missing = vec![view.policy; normal.saturating_sub(set.len())];
         self.rebuild(&mut set, &missing, normal, view.policy.minimum.into(), &[source], bytes);
         self.separate(&mut set, &view.policy, &[source], bytes);
-        let is_enough = |count: usize| count >= view.policy.minimum.into();
         let is_up = |cs: &CsId| self.outlook(*cs) == Outlook::Up;
-        match is_enough(set.iter().copied().filter(is_up).count()) {
-            _ if is_enough(view.in_sync().filter(is_up).count()) => None,
+        let is_enough = |left: Vec<CsId>| self.servers.keep_minimum_without(view, &left, &|cs| !is_up(&cs));
+        match is_enough(set.iter().copied().filter(is_up).collect()) {
+            _ if is_enough(view.in_sync().filter(is_up).collect()) => None,
             true => Some(Fate::WritesWait),
             false => Some(Fate::WritesStall),
         }

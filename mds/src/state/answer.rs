@@ -98,6 +98,8 @@ pub enum Effect {
     ConfigChanged {
         key: String,
     },
+    /// An upgrade has left `mds.alloc.strict_domains` off: turn it on unless that would refuse new data.
+    StrictDomainsOffered,
     /// The list of MDS changed: adapt the raft membership.
     MdsChanged {
         id: MdsId,
@@ -126,6 +128,8 @@ pub struct ChunkView {
     pub policy: Policy,
     /// Several files share it, and none of them writes to it.
     pub is_shared: bool,
+    /// It has lost a failure domain, and writes wait for a replica in another one.
+    pub lacks_domains: bool,
 }
 
 impl ChunkView {
@@ -135,6 +139,23 @@ impl ChunkView {
 
     pub fn in_sync(&self) -> impl Iterator<Item = CsId> + '_ {
         self.with_role(Role::InSync)
+    }
+
+    /// The in-sync replicas that a write needs. Chunk servers know no failure domains, so a chunk that lacks one needs a
+    /// replica more than it has.
+    pub fn write_minimum(&self) -> usize {
+        let for_domains = if self.lacks_domains { self.in_sync().count() + 1 } else { 0 };
+        for_domains.max(self.policy.minimum.into())
+    }
+
+    /// Whether writes to the chunk wait.
+    pub fn lacks_minimum(&self) -> bool {
+        self.in_sync().count() < self.write_minimum()
+    }
+
+    /// The in-sync replicas that repair aims at.
+    pub fn wanted_replicas(&self) -> usize {
+        self.write_minimum().max(self.policy.normal.into())
     }
 
     pub fn with_role(&self, role: Role) -> impl Iterator<Item = CsId> + '_ {
@@ -158,7 +179,10 @@ impl ChunkView {
     /// With the addresses of the shards that own the chunk on each CS.
     pub fn to_grant(&self, addr_of: &dyn Fn(CsId, ChunkId) -> SocketAddr) -> Grant {
         let replica = |&(cs, role): &(CsId, Role)| Replica { cs, addr: addr_of(cs, self.chunk), role };
-        Grant { replicas: self.replicas.iter().map(replica).collect(), min_replicas: self.policy.minimum }
+        Grant {
+            replicas: self.replicas.iter().map(replica).collect(),
+            min_replicas: self.write_minimum() as u8,
+        }
     }
 
     pub fn to_map(&self, addr_of: &dyn Fn(CsId, ChunkId) -> SocketAddr) -> ChunkMap {

@@ -353,7 +353,8 @@ impl State {
             }
 
             Internal::RegisterCs { cs, host_id, host, location, tier, shards } => {
-                tables.cluster.register_cs(*cs, *host_id, host, location, *tier, *shards)?
+                tables.cluster.register_cs(*cs, *host_id, host, location, *tier, *shards)?;
+                ops::follow_hosts(tables, now)
             }
             Internal::DrainCs { cs, draining } => {
                 ops::drain_cs(tables.chunks, tables.cluster, now, *cs, *draining, tables.effects)?

@@ -415,6 +415,8 @@ pub enum SetAction {
     Yield { cs: CsId },
     /// This in-sync replica becomes the primary, and the primary takes its place in the set.
     Lead { cs: CsId },
+    /// Writes no longer wait for a replica in another failure domain.
+    AcceptDomains,
 }
 
 /// Why bytes are no [`Command`].

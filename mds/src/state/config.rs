@@ -12,6 +12,7 @@ pub const MAX_OFFLINE_CS_HOSTS: &str = "mds.wd.max_offline_cs_hosts";
 pub const FILL_MARGIN_PERCENT: &str = "mds.alloc.fill_margin";
 pub const FREE_SPACE_MARGIN_MB: &str = "mds.alloc.free_space_margin";
 pub const MAX_PARTNERS: &str = "mds.alloc.max_partners";
+pub const STRICT_DOMAINS: &str = "mds.alloc.strict_domains";
 pub const MAX_FORKS: &str = "mds.alloc.max_forks";
 pub const LEAD_RATE: &str = "mds.lead.max_rate";
 pub const COPIES_FROM_SHARD: &str = "mds.repl.max_fills";
@@ -82,6 +83,14 @@ pub(super) const KEYS: &[Key] = &[
         unit: "chunk servers, 0 = no limit",
         meaning: "A chunk server shares its chunks with at most this many others. Fewer make data loss rarer, more make \
         rebuilds faster.",
+    },
+    Key {
+        name: STRICT_DOMAINS,
+        default: 1,
+        least: 0,
+        most: 1,
+        unit: "1 = on, 0 = off",
+        meaning: "A write needs its minimum of replicas in separate failure domains.",
     },
     Key {
         name: LEAD_RATE,
@@ -276,7 +285,7 @@ pub(super) const KEYS: &[Key] = &[
 ];
 
 /// The settings of [`KEYS`] that the last release lacks, each with the feature level that adds it.
-const ADDED: &[(&str, FeatureLevel)] = &[];
+const ADDED: &[(&str, FeatureLevel)] = &[(STRICT_DOMAINS, FeatureLevel::L10)];
 
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|k| k.name == name)

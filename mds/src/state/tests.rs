@@ -1,6 +1,7 @@
 //! Names, leases, sets, exactly-once, snapshots.
 
 mod ancestry;
+mod domains;
 mod frozen;
 mod golden;
 mod large;

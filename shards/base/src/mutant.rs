@@ -295,6 +295,10 @@ pub enum Mutant {
     RepairFillsCluster,
     /// A second replica in one failure domain stays on a server that is short of space.
     KeepDuplicates,
+    /// The minimum of replicas may lie in one failure domain.
+    MinimumCountsReplicas,
+    /// A chunk that has lost a failure domain takes writes as long as it has enough replicas.
+    LostDomainStopsNoWrite,
     /// The master deletes by its own clock alone.
     TrustOneClock,
     /// The servers of a host in maintenance go offline like others, and their replicas are rebuilt.

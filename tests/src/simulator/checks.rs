@@ -91,6 +91,7 @@ impl Cluster {
 
     /// Does what an administrator has to, and waits for the cluster to do the rest.
     pub(super) fn make_whole(&mut self) -> Result<(), String> {
+        self.domains.stop_checking();
         self.remove_bad_mds()?;
         self.start_added()?;
         self.stop_maintenance()?;

@@ -89,6 +89,7 @@ pub struct Cluster {
     pub(super) slow_after: Duration,
     /// The chunk servers stand in so many rooms, in turn.
     pub(super) rooms: usize,
+    pub(super) domains: super::domains::Domains,
 }
 
 /// A request of the administrator whose answer nobody waits for.
@@ -197,6 +198,7 @@ impl Cluster {
             upgrade: Default::default(),
             slow_after: Duration::from_secs(1),
             rooms,
+            domains: super::domains::Domains::new(),
             shard_capacity_bytes: 1 << 30,
         }
     }
@@ -371,8 +373,8 @@ impl Cluster {
             ports: None,
             mds: self.mds_addrs(),
             incarnation: self.cs[n].incarnation,
-            host_id: host_id(n),
-            host: format!("host{}", n + 1),
+            host_id: host_id(self.domains.host_of(n)),
+            host: format!("host{}", self.domains.host_of(n) + 1),
             location: format!("room{}.row.{}", n % self.rooms, n % self.shape.racks),
             tier: 0,
             flags: "CD".into(),
@@ -381,7 +383,7 @@ impl Cluster {
                 dir: format!("shard{shard}"),
                 journal_path: format!("shard{shard}/journal"),
                 journal_bytes: 4 << 20,
-                capacity_bytes: self.shard_capacity_bytes,
+                capacity_bytes: self.domains.capacity_of(n).unwrap_or(self.shard_capacity_bytes),
                 data_segments: shards::Segments::ONE,
                 sharers: 1, // Each has a disk of its own.
                 map_cache_bytes: if self.reads_only_data { 4 << 20 } else { 20 << 10 },
@@ -439,6 +441,7 @@ impl Cluster {
         for host in self.world.take_stops() {
             self.stopped(host)?;
         }
+        self.domains.check_writes()?;
         self.finalize_when_due();
         self.strike_when_due()?;
         if !self.orders.is_empty() {
@@ -596,6 +599,9 @@ impl Cluster {
     }
 
     pub fn set_failure_domain(&mut self, domain: &str) {
+        if domain != "rack" {
+            self.domains.stop_checking();
+        }
         let (name, value) = ("failure-domain".to_string(), domain.to_string());
         self.order("set-attr", MdsRequest::SetPolicy { file: ROOT, name, value, recursive: true });
     }
@@ -608,6 +614,7 @@ impl Cluster {
 
     pub fn remove_cs(&mut self, n: usize, force: bool) {
         self.leaving_cs.insert(n);
+        self.domains.server_leaves(self.cs[n].id);
         self.order("rm-cs", MdsRequest::RemoveCs { cs: self.cs[n].id, force });
     }
 
@@ -781,6 +788,7 @@ impl Cluster {
     /// An empty cluster with its files.
     pub fn set_up(&mut self) -> Result<(), String> {
         self.set_up_servers()?;
+        self.set_up_racks()?;
         let mut files = Vec::new();
         for n in 0..self.shape.files {
             let name = format!("f{n}");

@@ -14,13 +14,22 @@ use wire::{ClientId, FileId, ROOT};
 
 const CHUNK: usize = 1 << 20;
 /// Of each chunk. A server holds 64 such replicas.
-const WRITTEN: usize = 128 << 10;
+pub(super) const WRITTEN: usize = 128 << 10;
 const RACKS: usize = 3;
 /// Longer than it takes a server to go offline, and the master to scan all chunks.
-const QUIET: Duration = Duration::from_secs(20);
+pub(super) const QUIET: Duration = Duration::from_secs(20);
 
 /// Server `n` is in rack `n % RACKS`.
 fn cluster_of(seed: u64, servers: usize) -> Result<Cluster, String> {
+    prepared_cluster(seed, servers, |_| {})
+}
+
+/// `prepare` runs before any server does.
+pub(super) fn prepared_cluster(
+    seed: u64,
+    servers: usize,
+    prepare: impl FnOnce(&mut Cluster),
+) -> Result<Cluster, String> {
     let options = Options::default();
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     shape.mds = 3;
@@ -33,29 +42,30 @@ fn cluster_of(seed: u64, servers: usize) -> Result<Cluster, String> {
     shape.net = NetKind::Fast;
     let mut cluster = Cluster::new(seed, &shape, &options);
     cluster.shard_capacity_bytes = 65 * WRITTEN as u64;
+    prepare(&mut cluster);
     cluster.set_up_servers()?;
     cluster.configure("mds.alloc.free_space_margin", 0)?;
     Ok(cluster)
 }
 
-fn require(holds: bool, otherwise: &str) -> Result<(), String> {
+pub(super) fn require(holds: bool, otherwise: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(otherwise.into()) }
 }
 
-struct Image {
-    file: FileId,
+pub(super) struct Image {
+    pub file: FileId,
     chunks: usize,
 }
 
 impl Image {
-    fn new(cluster: &mut Cluster, name: &str, chunks: usize) -> Result<Image, String> {
+    pub fn new(cluster: &mut Cluster, name: &str, chunks: usize) -> Result<Image, String> {
         let mut image = Image { file: create(cluster, name)?, chunks: 0 };
         image.grow(cluster, chunks)?;
         Ok(image)
     }
 
     /// Every other chunk stays a hole, so that the client allocates none ahead.
-    fn grow(&mut self, cluster: &mut Cluster, chunks: usize) -> Result<(), String> {
+    pub fn grow(&mut self, cluster: &mut Cluster, chunks: usize) -> Result<(), String> {
         for _ in 0..chunks {
             write(cluster, self.file, 2 * self.chunks * CHUNK, WRITTEN, self.chunks as u8 + 1)
                 .map_err(|why| format!("chunk {} of file {}: {why}", self.chunks, self.file))?;
@@ -65,7 +75,7 @@ impl Image {
         Ok(())
     }
 
-    fn verify(&self, cluster: &mut Cluster) -> Result<(), String> {
+    pub fn verify(&self, cluster: &mut Cluster) -> Result<(), String> {
         (0..self.chunks).try_for_each(|nth| {
             let offset = (2 * nth * CHUNK) as u64;
             let read =
@@ -83,7 +93,7 @@ impl Image {
     }
 }
 
-fn restart_master(cluster: &mut Cluster) {
+pub(super) fn restart_master(cluster: &mut Cluster) {
     let leads = |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
     if let Some(master) = (0..3).find(leads).map(Place::Mds) {
         cluster.crash(master, CrashKind::Process);

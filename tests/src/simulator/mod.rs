@@ -21,6 +21,7 @@ mod cluster;
 pub mod coding;
 mod consistency;
 mod disasters;
+mod domains;
 mod fences;
 mod filler;
 mod first_writes;

@@ -52,6 +52,8 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (LeadIgnoresRoom, Quick, Scenario(super::rooms::guest_stays_in_its_room), 1),
     (RepairFillsCluster, Quick, Scenario(super::full_cluster::rack_of_a_full_cluster_is_lost), 1),
     (KeepDuplicates, Quick, Scenario(super::full_cluster::rack_of_a_full_cluster_is_lost), 1),
+    (MinimumCountsReplicas, Quick, Scenario(super::domains::small_hosts_fill_up), 1),
+    (LostDomainStopsNoWrite, Quick, Scenario(super::domains::one_host_is_left), 1),
     (UnboundedCheckpoints, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
     (ForksWaitForBacklog, Quick, Scenario(super::hard_disks::clones_beside_a_flood), 1),
     (KeepBaseBlocks, Quick, Scenario(super::hard_disks::clones_beside_a_flood), 1),

@@ -119,6 +119,7 @@ pub fn inflict(
 
 /// Runs the faults that the options choose of the plan, heals everything, and checks.
 pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Report, String> {
+    cluster.choose_racks(plan.seed);
     cluster.set_up()?;
     cluster.set_up_sharers()?;
     cluster.set_up_snapshots(plan.seed)?;

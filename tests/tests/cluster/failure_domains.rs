@@ -1,6 +1,6 @@
 //! Chunk servers in made-up racks, with real processes: replicas are kept apart, and move when policy or racks change.
 
-use crate::common::{self, Cluster, pattern, read, wait_until, write_synced};
+use crate::common::{self, Bare, Cluster, Running, pattern, read, wait_until, write_synced};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -76,6 +76,31 @@ fn replicas_stand_in_different_racks() {
     assert!(apart(&c, "/image") && apart(&c, "/second"));
     assert!(read(&c.mnt("image")) == image);
     c.check();
+}
+
+#[test]
+fn a_cluster_that_is_made_by_hand_gains_replicas_as_hosts_join() {
+    let b = Bare::new("follows-hosts").start();
+    let mut servers = vec![b.start_cs()];
+    let (image, etc) = (b.dir.path("image"), b.dir.path("etc"));
+    std::fs::write(&image, pattern(6, 64)).unwrap();
+    b.admin(&["volume", "import", &image, "/image"]).ok();
+    let has_one_replica = || b.admin(&["health"]).text.contains("ONE_REPLICA");
+    wait_until("health warns of one replica", LONG, has_one_replica);
+    for (host, replicas) in [(2, "replicas=2:1"), (3, "replicas=3:2")] {
+        std::fs::write(b.dir.path("etc/host_id"), format!("{host:032x}\n")).unwrap();
+        let cs = b.dir.path(&format!("cs{host}"));
+        b.admin(&["make-cs", "-r", &cs, "--shards", "1", "--capacity", "256M", "--journal-size", "4M"]).ok();
+        servers.push(Running::start("pstorage-csd", &["-r", &cs, "--etc", &etc]));
+        wait_until("the existing file has a replica on each host", LONG, || {
+            let story = b.admin(&["--json", "explain", "/image"]);
+            let story: serde_json::Value = serde_json::from_str(story.ok()).unwrap();
+            let chunk = &story["chunks"][0];
+            chunk["state"] == "healthy" && chunk["replicas"].as_array().unwrap().len() == host
+        });
+        assert!(b.admin(&["get-attr", "/"]).ok().contains(replicas));
+        assert!(!has_one_replica());
+    }
 }
 
 #[test]

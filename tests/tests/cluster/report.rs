@@ -54,6 +54,7 @@ fn secrets_planted_everywhere_are_in_no_report() {
     let master = Running(service.unwrap());
     wait_until("a master", TIMEOUT, || b.admin(&["stat"]).code == 0);
     let _cs = b.start_cs();
+    b.admin(&["set-attr", "/", "replicas=1"]).ok();
 
     // Settings.
     fs::write(

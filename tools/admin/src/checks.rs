@@ -192,7 +192,7 @@ fn count_hosts(stat: &ClusterStat) -> usize {
     there(stat).map(|cs| cs.host.as_str()).collect::<BTreeSet<_>>().len()
 }
 
-/// One replica is the default, and easily left so. That is told even if nobody has asked about the cluster.
+/// One replica is easily left so after an evaluation. That is told even if nobody has asked about the cluster.
 pub fn forgotten_replicas(stat: &ClusterStat) -> Option<Finding> {
     let is_forgotten = stat.default_policy.normal == 1 && count_hosts(stat) >= 3;
     is_forgotten.then(|| Finding { subject: format!("of cluster '{}'", stat.cluster), ..replicas(stat) })

@@ -126,6 +126,13 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
             s.cs[1].free_bytes = 1 << 49;
             s.cs[1].replicas = 1 << 30;
         }),
+        (OneReplica, "degraded", "one replica", |s, f| {
+            (s.default_policy.normal, s.default_policy.minimum, f.has_unchosen_replicas) = (1, 1, true)
+        }),
+        (DomainsNotStrict, "degraded", "one failure domain", |_, f| f.ignores_domains = true),
+        (NewDataRefused, "degraded", "too few for the failure domains of /", |_, f| {
+            f.without_domains = vec![POLICY.into()]
+        }),
         (HealthUnknown, "unknown", "counted", |_, f| f.is_counting = true),
         (MdsDown, "degraded", "4 of 5 metadata servers are up; down: MDS#2 (10.0.0.2:2510)", |s, _| {
             s.mds[1].available = false

@@ -5,8 +5,8 @@ use crate::master::clients::sessions::Sessions;
 use crate::master::cluster::events::{COMPLAIN_AGAIN, Events};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::topology::Topology;
-use crate::server::{Context, Requester};
-use crate::state::{Liveness, Placement, room_of};
+use crate::server::{Context, Requester, Waiter};
+use crate::state::{Command, Liveness, Op, Placement, config, queries, room_of};
 use wire::attribute::Policy;
 use wire::mds_api::Severity;
 use wire::{ClientId, CsId, FileId, Status};
@@ -28,8 +28,8 @@ pub fn place(
     let place_one = |&index: &u32| {
         let near = topology.on_host(host);
         let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
-        let mut replicas =
-            placed.or_else(|| place_on_last_resorts(topology.pool(), registry, &policy, cx))?;
+        let placed = placed.or_else(|| place_on_last_resorts(topology.pool(), registry, &policy, cx))?;
+        let mut replicas = complete_domains(placed, topology.pool(), registry, &policy, cx)?;
         placement::claims::trim_duplicates(&mut replicas, &policy, topology.pool());
         let room = topology.room_of(sessions.named_room(writer), host);
         if room.is_some() || policy.is_capped() {
@@ -80,6 +80,47 @@ fn place_on_last_resorts(
     Some(open.iter().map(|view| view.cs).chain(added).collect())
 }
 
+/// Adds last resorts to a set that is in too few failure domains. `None` if they are not enough.
+fn complete_domains(
+    mut set: Vec<CsId>,
+    pool: &Pool,
+    registry: &CsRegistry,
+    policy: &Policy,
+    cx: &mut Context<'_>,
+) -> Option<Vec<CsId>> {
+    while registry.servers(cx).lack_domains(policy, &set) {
+        let taken = pool.views(&set);
+        let mut spare = registry.servers(cx).last_resorts(pool);
+        spare.retain(|view| !placement::is_domain_full(view, &taken, policy));
+        let added = placement::choose(&spare, policy, 1, 1, &taken, &mut || cx.io.random())?;
+        if set.len() >= usize::from(policy.normal) {
+            let duplicate = taken.iter().rposition(|view| placement::is_domain_full(view, &taken, policy));
+            set.remove(duplicate.expect("the set shares a failure domain"));
+        }
+        set.extend(added);
+    }
+    Some(set)
+}
+
+/// Turns `mds.alloc.strict_domains` on after an upgrade, unless a policy in use has space in too few failure domains.
+pub fn offer_strict_domains(
+    policies: impl IntoIterator<Item = Policy>,
+    registry: &CsRegistry,
+    cx: &mut Context<'_>,
+) {
+    let (cluster, views) = (cx.state.cluster(), registry.servers(cx).views());
+    let with_room: Vec<CsId> =
+        views.values().filter(|view| Room::of(view) == Room::Free).map(|view| view.cs).collect();
+    let has_room = |policy: Policy| {
+        queries::spread(cluster, &policy, &with_room) >= queries::required_spread(cluster, &policy, &|_| true)
+    };
+    if policies.into_iter().chain([cx.state.namespace().root_policy()]).all(has_room) {
+        let op = Op::SetConfig { key: config::STRICT_DOMAINS.into(), value: "1".into() };
+        let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
+        cx.propose_for(&command, Waiter::Nobody);
+    }
+}
+
 pub fn refuse(
     topology: &Topology,
     registry: &CsRegistry,
@@ -97,15 +138,20 @@ pub fn refuse(
     let may_complain = events.may_log("allocations", COMPLAIN_AGAIN, now);
     // Finding the path takes long in large directories.
     let path = may_complain.then(|| cx.state.path_of(file));
+    let candidates: Vec<CsId> = topology.pool().candidates().map(|view| view.cs).collect();
+    let domains = match servers.lack_domains(&policy, &candidates) {
+        true => format!(", in too few failure domains ({})", policy.domain),
+        false => String::new(),
+    };
     let message = |path: &str| {
         format!(
             "Failed to allocate {wanted} replicas for {path} by request from {from}: {available} out of {registered} \
-             chunk servers are available"
+             chunk servers are available{domains}"
         )
     };
     let states: Vec<_> =
-        views.values().map(|view| (servers.fitness(view.cs).shown(), Room::of(view))).collect();
-    let status = refusal_status(&states, policy.minimum.into());
+        views.values().map(|view| (view.cs, servers.fitness(view.cs).shown(), Room::of(view))).collect();
+    let status = refusal_status(&states, &|set| servers.suffice(&policy, set));
     if let Some(path) = &path {
         cx.log_event("MDS", Severity::Warn, message(path));
     }
@@ -134,12 +180,13 @@ impl Room {
 
 /// Whether servers are full or missing: a client fails a write for the first, and waits for the second. So it is no lack
 /// of space if the servers that are restarting, slow or in maintenance would do.
-fn refusal_status(servers: &[(Liveness, Room)], minimum: usize) -> Status {
-    let active = servers.iter().filter(|(liveness, _)| *liveness == Liveness::Active).count();
-    let usable =
-        servers.iter().filter(|(liveness, room)| *liveness != Liveness::Offline && *room == Room::Free);
-    match active >= minimum && usable.count() < minimum && servers.iter().any(|(_, room)| *room == Room::Full)
-    {
+fn refusal_status(servers: &[(CsId, Liveness, Room)], suffice: &dyn Fn(&[CsId]) -> bool) -> Status {
+    let those = |is_so: fn(Liveness, Room) -> bool| -> Vec<CsId> {
+        servers.iter().filter(|(_, liveness, room)| is_so(*liveness, *room)).map(|(cs, ..)| *cs).collect()
+    };
+    let active = those(|liveness, _| liveness == Liveness::Active);
+    let usable = those(|liveness, room| liveness != Liveness::Offline && room == Room::Free);
+    match suffice(&active) && !suffice(&usable) && servers.iter().any(|(.., room)| *room == Room::Full) {
         true => Status::NoSpace,
         false => Status::TooFewServers,
     }
@@ -163,7 +210,8 @@ mod tests {
             ([(Active, Full), (Active, Full), (Inactive, Free)], Status::NoSpace),
             ([(Active, Free), (Active, Full), (Offline, Free)], Status::NoSpace),
         ] {
-            assert_eq!(refusal_status(&servers, 2), status, "{servers:?}");
+            let servers = servers.map(|(liveness, room)| (CsId(1), liveness, room));
+            assert_eq!(refusal_status(&servers, &|set| set.len() >= 2), status, "{servers:?}");
         }
     }
 }

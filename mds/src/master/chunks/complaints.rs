@@ -186,11 +186,11 @@ impl Complaints<'_> {
         }
         let change = |report: &ChunkReport| {
             let view = cx.state.chunk(report.chunk)?;
-            let left = view
+            let left: Vec<CsId> = view
                 .in_sync()
                 .filter(|cs| *cs != slow && servers.fitness(*cs).serves_chunk(report.chunk))
-                .count();
-            let spared = left >= usize::from(view.policy.minimum.max(1)) && view.role_of(slow).is_some();
+                .collect();
+            let spared = servers.keep_minimum(&view, &left) && view.role_of(slow).is_some();
             let told = view.epoch == report.epoch && view.primary() == Some(primary);
             let action = SetAction::Drop { cs: vec![slow], force: false };
             (spared && told).then_some(SetChange { chunk: report.chunk, epoch: report.epoch, action })

@@ -64,12 +64,13 @@ impl Dependence {
         }
         let others = || view.in_sync().filter(|cs| !all.contains(cs));
         let up = || others().filter(|cs| servers.fitness(*cs).serves());
-        let serving = up().filter(|cs| !servers.state.cluster().in_maintenance(*cs)).count();
+        let serving: Vec<CsId> = up().filter(|cs| !servers.state.cluster().in_maintenance(*cs)).collect();
+        let is_writable = servers.keep_minimum_without(view, &serving, &|cs| all.contains(&cs));
         for (is_so, chunks) in [
             (others().next().is_none(), &mut self.last),
             (up().next().is_none(), &mut self.last_up),
-            (serving == 0, &mut self.unreadable),
-            ((1..view.policy.minimum.into()).contains(&serving), &mut self.unwritable),
+            (serving.is_empty(), &mut self.unreadable),
+            (!serving.is_empty() && !is_writable, &mut self.unwritable),
         ] {
             if is_so {
                 chunks.add(view);

@@ -215,7 +215,7 @@ impl Evacuation {
         let chunks = state.chunks().on_server(self.cs, self.after.expect("it is not finished"));
         let chunks = state.chunks().within_budget(chunks, pace.scale(CHECKED_PER_TICK));
         for view in chunks.into_iter().filter_map(|chunk| state.chunk(chunk)) {
-            if evacuation(&view, state, &is_up).is_some() {
+            if evacuation(&view, servers, &is_up).is_some() {
                 repair.look_at(view.chunk, state);
                 return false;
             }

@@ -18,6 +18,7 @@ pub use claims::{Claim, Missing};
 pub use copysets::{RingPosition, has_copysets};
 pub use pool::{Availability, Pool, Random};
 
+use crate::state::queries;
 use shards::mutant::{Mutant, on};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::CsId;
@@ -101,19 +102,8 @@ impl Deviation {
     }
 }
 
-/// What the servers of a failure domain have in common. Those without a location count as standing together.
 pub fn domain_of(view: &CsView, domain: FailureDomain) -> (CsId, &[u8]) {
-    let up_to = |names: usize| {
-        let end = view.location.match_indices('.').nth(names - 1).map_or(view.location.len(), |(at, _)| at);
-        (CsId(0), &view.location.as_bytes()[..end])
-    };
-    match domain {
-        FailureDomain::Disk => (view.cs, &[]),
-        FailureDomain::Host => (CsId(0), &view.host_id),
-        FailureDomain::Rack => up_to(3),
-        FailureDomain::Row => up_to(2),
-        FailureDomain::Room => up_to(1),
-    }
+    queries::domain_of(view.cs, &view.host_id, &view.location, domain)
 }
 
 fn are_together(a: &CsView, b: &CsView, domain: FailureDomain) -> bool {

@@ -44,6 +44,7 @@ use crate::master::chunks::placement::Claim;
 use crate::master::chunks::scan_budget::ScanBudget;
 use crate::master::chunks::scheduler::{Priority, Scheduler, Source};
 use crate::master::cluster::copy_rates::{Copied, Piece};
+use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, queries};
 use families::{Busy, QueuePositions};
@@ -102,12 +103,7 @@ fn dismiss(view: &ChunkView, cs: CsId) -> Plan {
 }
 
 fn has_surplus(view: &ChunkView) -> bool {
-    view.in_sync().count() > usize::from(view.policy.normal)
-}
-
-/// Whether writes to the chunk wait.
-fn lacks_minimum(view: &ChunkView) -> bool {
-    view.in_sync().count() < usize::from(view.policy.minimum)
+    view.in_sync().count() > view.wanted_replicas()
 }
 
 /// How far the repair of a chunk is.
@@ -224,7 +220,7 @@ impl Repair {
     fn first_guess(&self, view: &ChunkView, is_there: impl Fn(&CsId) -> bool) -> Urgency {
         match view.in_sync().filter(is_there).count() as u8 {
             _ if self.priority_chunks.includes(view) => Urgency::Awaited,
-            in_sync if in_sync < view.policy.normal => Urgency::Missing { in_sync },
+            in_sync if usize::from(in_sync) < view.wanted_replicas() => Urgency::Missing { in_sync },
             _ => Urgency::OtherTier,
         }
     }
@@ -820,7 +816,7 @@ impl Repair {
         };
         let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && is_up(cs) && !world.is_leaving(*cs);
         let can_wait = view.replicas.iter().all(stays)
-            && view.replicas.len() >= usize::from(view.policy.minimum)
+            && !view.lacks_minimum()
             && world.slow_member(view).is_none()
             && world.evacuation(view).is_none();
         if !can_wait || self.queue.ahead_of(urgency) < MOST_QUEUED {
@@ -855,6 +851,9 @@ impl Repair {
     fn next_step(&self, view: ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Plan {
         let chunk = view.chunk;
         let change = |action| Plan::Change(SetChange { chunk, epoch: view.epoch, action });
+        if world.at_present().awaits_domain_in_vain(&view) {
+            return change(SetAction::AcceptDomains);
+        }
         let mut lost = lost_learners(&view, world);
         if self.is_move(chunk) && view.in_sync().count() >= usize::from(view.policy.normal) {
             // The removal of its server would wait for the copy, and then for another one.
@@ -898,7 +897,7 @@ impl Repair {
             Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
                 let is_needed = world.state.chunks().history().missed_nothing(chunk, cs);
                 let is_slow = world.fitness(cs).is_excluded() && !world.is_leaving(cs);
-                let writes_wait = lacks_minimum(&view);
+                let writes_wait = view.lacks_minimum();
                 if is_slow && !is_needed && !writes_wait {
                     return Plan::Nothing; // Looked at again when its exclusion ends.
                 }
@@ -969,7 +968,7 @@ impl Repair {
             let is_drained = |cs: CsId| state.cluster().cs(cs).is_some_and(|record| record.draining);
             let priority = match self.rebalancer.moves().priority(chunk) {
                 _ if self.priority_chunks.includes(view) => Priority::Awaited,
-                _ if view.in_sync().count() < usize::from(view.policy.normal) => Priority::Repair,
+                _ if view.in_sync().count() < view.wanted_replicas() => Priority::Repair,
                 Some(priority) if !view.in_sync().any(is_drained) => priority,
                 _ => Priority::Drain,
             };
@@ -1000,17 +999,18 @@ fn missing(view: &ChunkView) -> Urgency {
 /// The next change that frees a chunk from servers in maintenance. Their replicas become stale at once if the minimum
 /// remains: no request then waits for a host that is switched off, and the others record what is written meanwhile, for a
 /// catch-up. Otherwise they only give up the primary role.
-pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Option<SetAction> {
-    let is_leaving = |cs: &CsId| state.cluster().in_maintenance(*cs);
+pub fn evacuation(view: &ChunkView, servers: Servers<'_>, is_up: &dyn Fn(CsId) -> bool) -> Option<SetAction> {
+    let is_leaving = |cs: &CsId| servers.state.cluster().in_maintenance(*cs);
     let leaving: Vec<CsId> = view.in_sync().chain(view.with_role(Role::Learner)).filter(is_leaving).collect();
     if leaving.is_empty() {
         return None;
     }
-    let others = view.in_sync().filter(|cs| !is_leaving(cs) && is_up(*cs)).count();
-    if others >= usize::from(view.policy.minimum.max(1)) {
+    let others: Vec<CsId> = view.in_sync().filter(|cs| !is_leaving(cs) && is_up(*cs)).collect();
+    if servers.keep_minimum(view, &others) {
         return Some(SetAction::Drop { cs: leaving, force: false });
     }
-    let primary = view.primary().filter(|cs| is_leaving(cs) && others > 0 && view.in_sync().all(is_up))?;
+    let primary =
+        view.primary().filter(|cs| is_leaving(cs) && !others.is_empty() && view.in_sync().all(is_up))?;
     Some(SetAction::Yield { cs: primary })
 }
 

@@ -108,9 +108,10 @@ pub fn leave_out<'a>(
     if may_yet_return(view, &lost, servers) {
         return None;
     }
+    let keeps_minimum = servers.keep_minimum(view, &left);
     let is_spared = view.in_sync().all(|cs| !lost.contains(&cs))
         || view.primary().is_some_and(|cs| lost.contains(&cs))
-        || left.len() >= usize::from(view.policy.minimum);
+        || keeps_minimum;
     let primary = view.primary()?;
     let can_take =
         |cs: CsId| view.role_of(cs) != Some(Role::InSync) && is_there(cs) && servers.reaches(primary, cs);
@@ -122,7 +123,7 @@ pub fn leave_out<'a>(
         return None;
     }
     // When a room fails, the next primary would otherwise wait a further timeout for the other replicas in it.
-    if left.len() >= usize::from(view.policy.minimum) && !on(Mutant::LeaveRoomOneByOne) {
+    if keeps_minimum && !on(Mutant::LeaveRoomOneByOne) {
         let neighbours = neighbours_of(&lost, view, servers.state.cluster());
         lost.extend(
             neighbours.into_iter().filter(|cs| is_gone(cs) && !may_follow_last(*cs, &left, view, servers)),
@@ -161,7 +162,7 @@ fn neighbours_of(lost: &[CsId], view: &ChunkView, cluster: &Cluster) -> Vec<CsId
 pub fn primary_around(view: &ChunkView, lost: &[CsId], servers: Servers<'_>) -> Option<SetChange> {
     let primary = view.primary()?;
     let is_spared =
-        view.in_sync().filter(|cs| !lost.contains(cs)).count() >= usize::from(view.policy.minimum);
+        servers.keep_minimum(view, &Vec::from_iter(view.in_sync().filter(|cs| !lost.contains(cs))));
     if is_spared || lost.iter().all(|cs| servers.reaches(primary, *cs)) || on(Mutant::WaitBehindLink) {
         return None;
     }

@@ -173,6 +173,12 @@ impl Fitness<'_> {
         self.takes_copies() && !self.pauses_repair()
     }
 
+    /// Whether the server's failure domain counts as up because of it. A new master waits for those that it has not heard.
+    pub(super) fn keeps_domain_up(self) -> bool {
+        let is_there = self.registry().in_grace(self.servers.now) || self.serves() && self.answers_master();
+        is_there && !self.is_excluded() && !self.in_maintenance()
+    }
+
     /// Whether only a chunk below its minimum may use the server: it runs during its maintenance, or is slow but makes
     /// progress. Either can last for long, and writes must not wait for its end.
     pub fn is_last_resort(self) -> bool {

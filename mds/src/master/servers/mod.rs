@@ -1,6 +1,7 @@
 //! The chunk servers at one moment: their records in the state together with what the registry has heard.
 
 pub mod changes;
+mod domains;
 pub mod drives;
 mod exclusion;
 mod fitness;

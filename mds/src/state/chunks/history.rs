@@ -1,10 +1,10 @@
 //! What is remembered of the replicas that a chunk has lost, until it has enough again (docs/internals/catch-up.md).
 
 use super::record::ChunkRecord;
-use crate::state::format::{Block, Order, ROWS, Sections, of_map};
+use crate::state::format::{Block, Order, ROWS, Sections, of_map, of_set};
 use crate::state::table::Table;
 use crate::state::verify::{ROW_HAS_CHUNK, Report, require};
-use base::cow::CowMap;
+use base::cow::{CowMap, CowSet};
 use wire::{ChunkId, CsId, Epoch, Role};
 
 #[derive(Clone, Default)]
@@ -16,6 +16,8 @@ pub struct SyncHistory {
     below_minimum_since: CowMap<ChunkId, Epoch>,
     /// For chunks that have lost replicas, until as many are in sync again or as their policy wants: how many were.
     had_in_sync: CowMap<ChunkId, u8>,
+    /// The chunks that have lost a failure domain, and whose writes wait although their replicas may be enough.
+    lacking_domains: CowSet<ChunkId>,
 }
 
 impl SyncHistory {
@@ -40,6 +42,10 @@ impl SyncHistory {
     pub fn missed_nothing(&self, chunk: ChunkId, cs: CsId) -> bool {
         let until = self.in_sync_until.get(&(chunk, cs));
         until.zip(self.below_minimum_since(chunk)).is_some_and(|(until, since)| until.0 + 1 >= since.0)
+    }
+
+    pub(in crate::state) fn lacks_domains(&self, chunk: ChunkId) -> bool {
+        self.lacking_domains.contains(&chunk)
     }
 
     /// The chunks that have lost replicas, and have not got enough new ones.
@@ -75,12 +81,21 @@ impl SyncHistory {
         };
     }
 
+    pub(in crate::state) fn set_lacks_domains(&mut self, chunk: ChunkId, lacks: bool) {
+        if lacks {
+            self.lacking_domains.insert(chunk);
+        } else {
+            self.lacking_domains.remove(&chunk);
+        }
+    }
+
     pub(super) fn remove(&mut self, chunk: ChunkId) {
         for (cs, _) in self.in_sync_until(chunk) {
             self.forget_in_sync_until(chunk, cs);
         }
         self.below_minimum_since.remove(&chunk);
         self.had_in_sync.remove(&chunk);
+        self.lacking_domains.remove(&chunk);
     }
 
     /// After a recovery, nothing follows from the epochs that the copy has recorded.
@@ -90,7 +105,8 @@ impl SyncHistory {
     }
 
     pub(super) fn write(&self, sections: &mut Sections) {
-        let SyncHistory { in_sync_until, below_minimum_since, had_in_sync } = self.clone();
+        let SyncHistory { in_sync_until, below_minimum_since, had_in_sync, lacking_domains } = self.clone();
+        sections.add(Order::LackingDomains, of_set(lacking_domains, Block::LackingDomains));
         sections.add(
             Order::InSyncUntil,
             of_map(in_sync_until, ROWS, |(chunk, cs), epoch| (*chunk, *cs, *epoch), Block::InSyncUntil),
@@ -127,7 +143,7 @@ impl SyncHistory {
                 "chunk {chunk}"
             );
         }
-        for chunk in self.degraded() {
+        for chunk in self.degraded().chain(self.lacking_domains.iter().copied()) {
             require!(
                 report,
                 records.contains(chunk),

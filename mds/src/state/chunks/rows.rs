@@ -26,6 +26,9 @@ pub(in crate::state) fn load(chunks: &mut Chunks, block: Block) {
         Block::HadInSync(rows) => {
             rows.into_iter().for_each(|(chunk, count)| history.set_had_in_sync(chunk, Some(count)))
         }
+        Block::LackingDomains(rows) => {
+            rows.into_iter().for_each(|chunk| history.set_lacks_domains(chunk, true))
+        }
         Block::Gone(rows) => chunks.losses.load(rows),
         Block::PendingDeletes(rows) => rows.into_iter().for_each(|(cs, id)| chunks.deletions.add(cs, &[id])),
         Block::Abandoned(rows) => chunks.abandoned.extend(rows),

@@ -234,6 +234,11 @@ impl Cluster {
         self.cs.iter().map(|(cs, record)| (*cs, record))
     }
 
+    /// The chunk servers that have registered, and are not being removed.
+    pub fn staying_cs(&self) -> impl Iterator<Item = (CsId, &CsRecord)> {
+        self.cs_list().filter(|(_, record)| record.shards > 0 && !record.dropped && !record.draining)
+    }
+
     pub fn mds_list(&self) -> impl Iterator<Item = (MdsId, &MdsRecord)> {
         self.mds.iter().map(|(id, record)| (*id, record))
     }
@@ -483,6 +488,11 @@ impl Cluster {
         effects.push(Effect::ConfigChanged { key: key.into() });
         self.log(now, "MDS", Severity::Info, format!("{key} was set to {value}"), effects);
         Ok(MdsReply::Done)
+    }
+
+    /// Turns off a switch that is on by default, and that an upgrade must not turn on unasked.
+    pub(in crate::state) fn leave_off(&mut self, key: &str) {
+        self.config.insert(key.into(), "0".into());
     }
 
     pub(in crate::state) fn set_believed_timeout(&mut self, timeout_ms: u64) {

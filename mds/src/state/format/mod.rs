@@ -96,6 +96,9 @@ pub(in crate::state) enum Block {
     Seats(Vec<(CsId, super::RingPosition)>),
     Sites(Box<super::cluster::SiteRows>),
     Audit(Vec<super::audit::Record>),
+    // Level 10.
+    LackingDomains(Vec<ChunkId>),
+    DefaultReplicas(u8),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

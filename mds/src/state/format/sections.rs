@@ -29,6 +29,8 @@ pub(in crate::state) enum Order {
     InSyncUntil,
     BelowMinimumSince,
     HadInSync,
+    LackingDomains,
+    DefaultReplicas,
     Gone,
     Sessions,
     Fences,

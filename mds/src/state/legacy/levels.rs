@@ -127,7 +127,7 @@ stored_levels! {
     SiteOp { L9: Place, SetWitness, Prefer, Split, Rejoin; }
     FenceOp { L8: Begin, Complete, End; }
     SalvageOp { L7: Replace, Reclaim; }
-    SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; L8: Lead; }
+    SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; L8: Lead; L10: AcceptDomains; }
     RightsOp { L3: OpenSession, NewCs, AddNode, Change(inner), Owners; }
     ServerId { L3: Cs, Mds; }
     RecoveryStep { L3: Servers, Bind, Resolve, Uncertain, Serve, Finish, BackedUp; L7: Mark, Adopt; }
@@ -172,6 +172,7 @@ stored_levels! {
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
         L9: Counts, Spaces, Usage(inner), Seats, Sites, Audit;
+        L10: LackingDomains, DefaultReplicas;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

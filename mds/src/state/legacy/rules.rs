@@ -78,6 +78,16 @@ impl EntryRules {
         self.0 >= FeatureLevel::L8
     }
 
+    /// Whether the minimum of replicas counts failure domains.
+    pub fn counts_domains(self) -> bool {
+        self.0 >= FeatureLevel::L10
+    }
+
+    /// Whether the replicas that nobody has set follow the number of hosts.
+    pub fn follows_hosts(self) -> bool {
+        self.0 >= FeatureLevel::L10
+    }
+
     /// Whether `per-domain` is an attribute.
     pub fn knows_per_domain(self) -> bool {
         self.0 >= FeatureLevel::L9

@@ -9,6 +9,7 @@
 //! What there may be millions of is packed: 104 bytes for a file, and 40 for a name of up to 23 bytes.
 
 pub(super) mod acl;
+mod default_replicas;
 mod inode;
 mod links;
 mod marks;
@@ -43,7 +44,7 @@ use wire::mds_api::{FailureDomain, FileAttr, FileKind, mode_bits};
 use wire::space::FileSpace;
 use wire::{FileId, LeaseId, ROOT, Status};
 
-/// Replication of a new cluster, as the administrator's guide describes it.
+/// Replication of a cluster without chunk servers.
 pub const DEFAULT_POLICY: Policy =
     Policy { normal: 1, minimum: 1, tier: 0, domain: FailureDomain::Host, per_domain: 0 };
 /// Messages show only the end of longer paths.
@@ -68,6 +69,8 @@ pub struct Namespace {
     trash: Trash,
     /// Deleted files that still have chunks.
     reclaiming: CowSet<FileId>,
+    /// The normal number for files whose replicas nobody has set. 0 in an upgraded cluster until `/` is given replicas.
+    default_replicas: u8,
     /// Derived from the list of snapshots: the name that the root of each has in a path.
     labels: CowMap<FileId, SmolStr>,
     /// Derived from the cluster's feature level.
@@ -133,7 +136,7 @@ impl Namespace {
     }
 
     pub(in crate::state) fn attr_of(&self, file: FileId, inode: &Inode) -> FileAttr {
-        let mut attr = inode.attr(file);
+        let mut attr = FileAttr { replicas: self.with_default(inode.policy).replicas(), ..inode.attr(file) };
         if !self.rules().has_posix() {
             return attr;
         }
@@ -174,12 +177,15 @@ impl Namespace {
 
     /// Policy of a file or directory (for placement of its chunks).
     pub fn policy(&self, file: FileId) -> Result<Policy, Refusal> {
-        Ok(self.inode(file)?.policy)
+        Ok(self.with_default(self.inode(file)?.policy))
     }
 
     /// The policy of a file or directory that has a name.
     pub fn named_policy(&self, file: FileId) -> Option<Policy> {
-        self.inodes.get(file).filter(|inode| inode.is_named(file)).map(|inode| inode.policy)
+        self.inodes
+            .get(file)
+            .filter(|inode| inode.is_named(file))
+            .map(|inode| self.with_default(inode.policy))
     }
 
     pub fn root_policy(&self) -> Policy {

@@ -2,7 +2,7 @@
 
 use super::Namespace;
 use super::inode::Inode;
-use crate::state::format::{Block, Counters, Order, ROWS, Sections, of_map, of_set, of_table};
+use crate::state::format::{Block, Counters, Order, ROWS, Sections, of_map, of_set, of_table, once};
 
 pub(in crate::state) fn from_head(counters: &Counters) -> Namespace {
     Namespace { next_file: counters.next_file, ..Namespace::default() }
@@ -23,6 +23,7 @@ pub(in crate::state) fn load(namespace: &mut Namespace, block: Block) {
         Block::Trash(rows) => {
             rows.into_iter().for_each(|(file, record)| namespace.trash.insert(file, record))
         }
+        Block::DefaultReplicas(normal) => namespace.default_replicas = normal,
         Block::Reclaiming(rows) => namespace.reclaiming.extend(rows),
         _ => unreachable!("the block is of another part"),
     }
@@ -41,6 +42,7 @@ pub(in crate::state) fn write(namespace: &Namespace, counters: &mut Counters, se
         marks: _,
         trash,
         reclaiming,
+        default_replicas,
         labels: _,
         rules: _,
     } = namespace.clone();
@@ -53,6 +55,9 @@ pub(in crate::state) fn write(namespace: &Namespace, counters: &mut Counters, se
     sections.add(Order::Space, of_map(spaces, ROWS, |file, space| (*file, *space), Block::Spaces));
     sections.add(Order::Flags, of_map(flags, ROWS, |file, flags| (*file, *flags), Block::Flags));
     sections.add(Order::Reclaiming, of_set(reclaiming, Block::Reclaiming));
+    if default_replicas > 0 {
+        sections.add(Order::DefaultReplicas, once(Block::DefaultReplicas(default_replicas)));
+    }
     links.write(sections);
     properties.write(sections);
     trash.write(sections);

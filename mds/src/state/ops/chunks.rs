@@ -9,7 +9,7 @@ use crate::state::chunks::{ChunkRecord, Chunks, IdleFile, RemovedChunk, Replicas
 use crate::state::cluster::Cluster;
 use crate::state::command::Placement;
 use crate::state::namespace::Body;
-use crate::state::queries::{chunk_map, is_written, missing_chunks};
+use crate::state::queries::{chunk_map, is_written, lack_domains, missing_chunks};
 use std::collections::BTreeMap;
 use wire::mds_api::MdsReply;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
@@ -24,11 +24,14 @@ pub(in crate::state) fn allocate(
     placements: &[Placement],
 ) -> Result<Vec<ChunkView>, Refusal> {
     let missing = missing_chunks(tables.namespace, tables.leases, client, file, lease, first, count)?;
-    let minimum = usize::from(tables.namespace.inode(file)?.policy.minimum);
+    let policy = tables.namespace.policy(file)?;
     // A server may have left the cluster since it was chosen. If too few remain, the client asks again.
     let stays = |cs: &CsId| tables.cluster.cs(*cs).is_none_or(|record| !record.dropped);
     let there = |p: &Placement| p.replicas.iter().copied().filter(stays).collect::<Vec<CsId>>();
-    let is_enough = |p: &&Placement| p.replicas.iter().all(stays) || there(p).len() >= minimum;
+    let suffice = |servers: &[CsId]| {
+        servers.len() >= policy.minimum.into() && !lack_domains(tables.cluster, &policy, servers, &|_| true)
+    };
+    let is_enough = |p: &&Placement| p.replicas.iter().all(stays) || suffice(&there(p));
     let placed: BTreeMap<u32, Vec<CsId>> =
         placements.iter().filter(is_enough).map(|p| (p.index, there(p))).collect();
     if let Some(index) = missing.iter().find(|index| placed.get(index).is_none_or(|r| r.is_empty())) {

@@ -5,6 +5,7 @@
 
 use super::Tables;
 use super::chunks::{delete_strays, leave_chunk, must_delete};
+use super::sets::will_lack_domains;
 use crate::state::answer::Effect;
 use crate::state::chunks::{Chunks, Fork};
 use crate::state::cluster::Cluster;
@@ -102,6 +103,10 @@ fn end_fork(tables: &mut Tables, to: ChunkId) {
         // The original has lost replicas: writes wait here too.
         tables.chunks.history_mut().set_below_minimum(to, Some(epoch));
         tables.chunks.history_mut().set_had_in_sync(to, Some(view.policy.minimum));
+    }
+    if will_lack_domains(tables.cluster, &view, &servers) {
+        tables.chunks.history_mut().set_below_minimum(to, Some(epoch));
+        tables.chunks.history_mut().set_lacks_domains(to, true);
     }
     if let Ok(Inode { body: Body::File { chunks: runs, .. }, .. }) = tables.namespace.inode_mut(file) {
         runs.replace(index, to);

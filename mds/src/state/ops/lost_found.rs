@@ -17,7 +17,7 @@ pub(super) fn add_lost_file(
 ) -> FileId {
     assert!(may_add_lost_files(namespace, snapshots,), "a name is added behind somebody's back");
     let now = nanoseconds(now_ms);
-    let root = namespace.root_policy();
+    let root = namespace.get(ROOT).expect("a namespace has a root").policy;
     let (name, directory) = lost_found(namespace);
     let directory = directory.unwrap_or_else(|| {
         let body = Body::Directory { entries: 0, subdirectories: 0 };
@@ -26,7 +26,9 @@ pub(super) fn add_lost_file(
     });
     let mut chunks = Runs::default();
     lost.chunks.iter().for_each(|(index, chunk)| chunks.insert(*index, *chunk));
-    let policy = Policy { normal: root.normal.max(lost.replicas), tier: lost.tier.min(3), ..root };
+    let usual = namespace.root_policy();
+    let like = if lost.replicas > usual.normal { Policy { normal: lost.replicas, ..usual } } else { root };
+    let policy = Policy { tier: lost.tier.min(3), ..like };
     let body = Body::File { size_bytes: lost.size_bytes, chunks };
     let free = numbered(namespace, directory, &lost.name).find(|(_, entry)| entry.is_none());
     let inode = Inode { mode: 0o600, ..Inode::new(body, policy, lost.chunk_bytes, directory) };

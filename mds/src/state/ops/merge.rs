@@ -11,7 +11,7 @@ use super::trash::keep_in_trash;
 use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
-use crate::state::queries::{is_live_within, path_below, placement_policy, salt_of};
+use crate::state::queries::{is_live_within, path_below, placement_attributes, salt_of};
 use crate::state::snapshots::{Merge, MergePhase, Pair, Removal, RemovalStep, Snapshots};
 use wire::mds_api::FileKind;
 use wire::{FileId, Status};
@@ -158,7 +158,7 @@ fn add_next(tables: &mut Tables, merge: &mut Merge) -> Option<usize> {
         if merge.rollback().is_by_tenant {
             restrain_copy(namespace, chunks, snapshots, file, child, effects);
         } else if has_attributes {
-            let policy = placement_policy(namespace, snapshots, child);
+            let policy = placement_attributes(namespace, snapshots, child);
             namespace.get_mut(file).expect("it was just created").policy = policy;
             chunks.forget_policies([file]);
         }

@@ -82,7 +82,7 @@ pub(super) use rights::rights_op;
 pub(super) use rollback::{begin_rollback, create_like, restore_inode, step_rollback};
 pub(super) use salvage::salvage_op;
 pub use salvage::{Replacement, SalvageOp};
-pub(super) use servers::{drain_cs, drop_cs, raise_level};
+pub(super) use servers::{drain_cs, drop_cs, follow_hosts, raise_level};
 pub(super) use sessions::{adopt, end_session, session_reply};
 pub(super) use sets::change_set;
 pub use snapshots::FrozenOp;

@@ -12,7 +12,7 @@ use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
 use wire::mds_api::{Export, MdsReply};
-use wire::{ChunkId, FileId, Status, property};
+use wire::{ChunkId, FileId, ROOT, Status, property};
 
 /// How many files and chunks of files one command changes an attribute of: a few ms of work. Never change it: it
 /// decides what an entry of the log does, and servers with another number would come to another state.
@@ -77,10 +77,18 @@ pub(super) fn set_attribute(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
     namespace.inode(file)?;
+    let sets_replicas = matches!(attribute, Attribute::Replicas { .. });
+    if sets_replicas && file == ROOT && namespace.rules().follows_hosts() && namespace.default_replicas() == 0
+    {
+        namespace.raise_default_replicas(1); // From now on `health` knows that they were chosen.
+    }
     let mut targets = vec![file];
     let mut changed = Vec::new();
     while let Some(at) = targets.pop() {
-        let Some(inode) = namespace.get_mut(at) else { continue };
+        let Some(present) = namespace.get(at).map(|inode| namespace.with_default(inode.policy)) else {
+            continue;
+        };
+        let inode = namespace.get_mut(at).expect("seen above");
         // Clients that have the file open continue with the old chunk size.
         let is_open = !inode.leases().is_empty();
         let holds_chunks =
@@ -95,6 +103,9 @@ pub(super) fn set_attribute(
             Attribute::ChunkBytes(_) if holds_chunks => {}
             Attribute::ChunkBytes(bytes) => inode.chunk_bytes = bytes,
             _ => {
+                if sets_replicas {
+                    inode.policy = present; // An attribute without a minimum keeps that of the default.
+                }
                 inode.policy.set(attribute);
                 chunks.forget_policies(snapshots.frozen_of(at).chain([at]));
             }
@@ -187,7 +198,9 @@ fn change_one(
     effects: &mut Vec<Effect>,
 ) -> u64 {
     let original = snapshots.placed_like(namespace, file);
-    let look = |namespace: &Namespace| namespace.get(original).map(|i| (i.policy, i.chunk_bytes));
+    let look = |namespace: &Namespace| {
+        namespace.get(original).map(|i| (namespace.with_default(i.policy), i.chunk_bytes))
+    };
     let before = look(namespace);
     // No walk comes to an original in the trash, which still decides where the snapshot's data is.
     let removed = (original != file && namespace.named_policy(original).is_none()).then_some(original);

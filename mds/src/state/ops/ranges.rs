@@ -11,7 +11,7 @@ use super::Tables;
 use super::chunks::give_up_chunks;
 use super::leases::settle;
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::namespace::{Body, FILL_XATTR, Inode, Runs};
+use crate::state::namespace::{Body, FILL_XATTR, Inode, Namespace, Runs};
 use std::ops::Range;
 use wire::mds_api::{ClientNote, LeaseMode, MAX_SHARED_CHUNKS, MdsReply, ReleasedLease};
 use wire::{ChunkId, ClientId, FileId, LeaseId, Status};
@@ -23,14 +23,21 @@ struct Exchange {
 }
 
 impl Exchange {
-    fn plan(source: &Inode, target: &Inode, size: u64, bytes: Range<u64>) -> Result<Exchange, &'static str> {
+    fn plan(
+        namespace: &Namespace,
+        source: &Inode,
+        target: &Inode,
+        size: u64,
+        bytes: Range<u64>,
+    ) -> Result<Exchange, &'static str> {
         let (Body::File { size_bytes: source_size, chunks: theirs }, Body::File { size_bytes, chunks: ours }) =
             (&source.body, &target.body)
         else {
             return Err("only regular files share chunks");
         };
         // A copy into another tier is made to have the data there.
-        if (source.chunk_bytes, source.policy) != (target.chunk_bytes, target.policy) {
+        let layout = |inode: &Inode| (inode.chunk_bytes, namespace.with_default(inode.policy));
+        if layout(source) != layout(target) {
             return Err("the files differ in chunk size or replication");
         }
         if bytes.is_empty() || bytes.end > *source_size || size != *size_bytes {
@@ -76,8 +83,9 @@ pub(super) fn share_chunks(
         return refuse(Status::LeaseLost, format!("lease {lease} of file {to}"));
     }
     let source = tables.namespace.inode(from)?;
-    let Exchange { dropped, gained } = Exchange::plan(source, tables.namespace.inode(to)?, size, bytes)
-        .or_else(|why| refuse(Status::NotSupported, why))?;
+    let Exchange { dropped, gained } =
+        Exchange::plan(tables.namespace, source, tables.namespace.inode(to)?, size, bytes)
+            .or_else(|why| refuse(Status::NotSupported, why))?;
     if dropped.is_empty() && gained.is_empty() {
         return Ok(MdsReply::Done);
     }

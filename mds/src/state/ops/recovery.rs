@@ -16,7 +16,7 @@ use crate::state::cluster::Cluster;
 use crate::state::legacy::LEVEL_OF_CODED_CHUNKS;
 use crate::state::namespace::{Body, Namespace};
 use crate::state::queries::{
-    KNOWS_DELETIONS, chunk_map, chunk_policy, chunk_view, contradicts_binding, is_used_since_recovery,
+    self, KNOWS_DELETIONS, chunk_map, chunk_policy, chunk_view, contradicts_binding, is_used_since_recovery,
     lacks_binding, may_add_lost_files,
 };
 use crate::state::recovery::Recoveries;
@@ -295,7 +295,13 @@ fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
     let had = tables.chunks.history().had_in_sync(chunk);
     let had = had.max(set.len().max(record.replicas.iter().count()) as u8).min(policy.normal);
     tables.chunks.history_mut().set_had_in_sync(chunk, (in_sync < usize::from(had)).then_some(had));
-    if in_sync < usize::from(had.min(policy.minimum)) {
+    let servers: Vec<CsId> = set[..in_sync].iter().map(|(cs, _)| *cs).collect();
+    let before: Vec<CsId> = record.replicas.iter().chain(set.iter().copied()).map(|(cs, _)| cs).collect();
+    let lacks_domains = queries::lack_domains(tables.cluster, &policy, &servers, &|_| true)
+        && queries::spread(tables.cluster, &policy, &servers)
+            < queries::spread(tables.cluster, &policy, &before);
+    tables.chunks.history_mut().set_lacks_domains(chunk, lacks_domains);
+    if in_sync < usize::from(had.min(policy.minimum)) || lacks_domains {
         tables.chunks.history_mut().set_below_minimum(chunk, Some(epoch));
     }
     tables.chunks.set_replicas(chunk, epoch, Replicas::new(&set));

@@ -1,4 +1,4 @@
-//! Takes chunk servers out of the cluster, and raises its feature level.
+//! Follows the chunk servers that join or leave the cluster, and raises its feature level.
 
 use super::Tables;
 use super::coding::lose_fragments;
@@ -7,17 +7,40 @@ use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::command::{SetAction, SetChange};
+use crate::state::config;
 use crate::state::legacy::EntryRules;
 use crate::state::namespace::Namespace;
 use crate::state::queries::chunk_view;
 use crate::state::recovery::Recovery;
 use shards::plural;
+use std::collections::BTreeSet;
 use wire::mds_api::Severity;
 use wire::{ChunkId, ClusterId, CsId, FeatureLevel, Role, Status};
 
 /// The deletions that are forgotten when their server is dropped. The master sees to the rest. Never change it:
 /// it decides what an entry does.
 const FORGOTTEN_AT_ONCE: usize = 16_384;
+
+/// A chunk server has registered: raises the default of replicas to the number of hosts.
+pub(in crate::state) fn follow_hosts(tables: &mut Tables, now: u64) {
+    let Tables { namespace, cluster, effects, .. } = tables;
+    if !(1..Namespace::MAX_DEFAULT_REPLICAS).contains(&namespace.default_replicas()) {
+        return;
+    }
+    let hosts: BTreeSet<[u8; 16]> = cluster.staying_cs().map(|(_, record)| record.host_id).collect();
+    let normal = hosts.len().min(Namespace::MAX_DEFAULT_REPLICAS.into()) as u8;
+    if normal <= namespace.default_replicas() {
+        return;
+    }
+    namespace.raise_default_replicas(normal);
+    effects.push(Effect::PolicyChanged);
+    if namespace.root_follows_hosts() {
+        let minimum = namespace.root_policy().minimum;
+        let message =
+            format!("The cluster has {} hosts: the default is now replicas={normal}:{minimum}", hosts.len());
+        cluster.log(now, "MDS", Severity::Info, message, effects);
+    }
+}
 
 pub(in crate::state) fn drain_cs(
     chunks: &Chunks,
@@ -116,10 +139,19 @@ pub(in crate::state) fn raise_level(
     if !cluster.rules().lists_families() && EntryRules::at(level).lists_families() {
         chunks.begin_families();
     }
+    // A new cluster has no servers yet, and its first level is no event.
+    let is_new = cluster.mds_list().next().is_none();
+    let (before, rules) = (cluster.rules(), EntryRules::at(level));
+    if is_new && cluster.cs_list().next().is_none() && !before.follows_hosts() && rules.follows_hosts() {
+        namespace.unset_root_replicas();
+    }
+    if !is_new && !before.counts_domains() && rules.counts_domains() {
+        cluster.leave_off(config::STRICT_DOMAINS);
+        effects.push(Effect::StrictDomainsOffered);
+    }
     cluster.set_level(level, id);
     namespace.set_rules(cluster.rules());
-    // A new cluster has no servers yet, and its first level is no event.
-    if cluster.mds_list().next().is_some() {
+    if !is_new {
         cluster.log(now, "MDS", Severity::Info, format!("The feature level was raised to {level}"), effects);
     }
 }

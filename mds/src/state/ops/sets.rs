@@ -5,9 +5,10 @@ use super::chunks::must_delete;
 use super::forks::look_at_forks_of;
 use crate::state::answer::{ChunkView, Effect, SetOutcome};
 use crate::state::chunks::{Chunks, Replicas};
+use crate::state::cluster::Cluster;
 use crate::state::command::{SetAction, SetChange};
 use crate::state::namespace::Namespace;
-use crate::state::queries::chunk_view;
+use crate::state::queries::{chunk_view, lack_domains, spread};
 use crate::state::snapshots::Snapshots;
 use shards::mutant::{Mutant, on};
 use wire::data::MAX_REPLICAS;
@@ -132,24 +133,48 @@ fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
             // After a rotation, the old primary would take over all of a file's chunks when the new one fails.
             Some(at) => replicas.swap(0, at),
         },
+        SetAction::AcceptDomains if view.lacks_domains => {}
+        SetAction::AcceptDomains => return SetOutcome::Unchanged,
     }
     for cs in left {
         chunks.history_mut().note_left(change.chunk, cs, view.epoch);
     }
-    enter_set(chunks, &view, replicas, matches!(change.action, SetAction::Joined { .. }));
+    let in_sync: Vec<CsId> = replicas.iter().filter(|r| r.1 == Role::InSync).map(|r| r.0).collect();
+    let lacks_domains =
+        change.action != SetAction::AcceptDomains && will_lack_domains(cluster, &view, &in_sync);
+    enter_set(chunks, &view, replicas, matches!(change.action, SetAction::Joined { .. }), lacks_domains);
     SetOutcome::Changed
 }
 
+/// Whether writes have to wait for another failure domain once these servers are in sync. A chunk that has never had
+/// enough domains stays writable while it moves, like one whose minimum was raised.
+pub(super) fn will_lack_domains(cluster: &Cluster, old: &ChunkView, in_sync: &[CsId]) -> bool {
+    let before: Vec<CsId> = old.in_sync().collect();
+    let has_lost_one = || spread(cluster, &old.policy, in_sync) < spread(cluster, &old.policy, &before);
+    let would_resume = old.lacks_minimum() && in_sync.len() > before.len();
+    (old.lacks_domains || would_resume || has_lost_one())
+        && lack_domains(cluster, &old.policy, in_sync, &|_| true)
+        && !on(Mutant::LostDomainStopsNoWrite)
+}
+
 /// Gives a chunk a new set at the next epoch, and remembers what it has lost.
-fn enter_set(chunks: &mut Chunks, old: &ChunkView, mut replicas: Vec<(CsId, Role)>, has_joined: bool) {
+fn enter_set(
+    chunks: &mut Chunks,
+    old: &ChunkView,
+    mut replicas: Vec<(CsId, Role)>,
+    has_joined: bool,
+    lacks_domains: bool,
+) {
     let ChunkView { chunk, policy, .. } = *old;
     let epoch = Epoch(old.epoch.0 + 1);
     let had = count_in_sync(&old.replicas) as u8;
     let has = count_in_sync(&replicas) as u8;
     let history = chunks.history_mut();
     // Writes may have been acknowledged if there were enough until now (the minimum can fall by itself).
-    let since = history.below_minimum_since(chunk).filter(|_| had < policy.minimum && !has_joined);
-    history.set_below_minimum(chunk, (has < policy.minimum).then_some(since.unwrap_or(epoch)));
+    let since = history.below_minimum_since(chunk).filter(|_| old.lacks_minimum() && !has_joined);
+    history.set_lacks_domains(chunk, lacks_domains);
+    history
+        .set_below_minimum(chunk, (has < policy.minimum || lacks_domains).then_some(since.unwrap_or(epoch)));
     let most = had.max(history.had_in_sync(chunk));
     history.set_had_in_sync(chunk, (has < most.min(policy.normal)).then_some(most));
     // A stable sort: the primary stays in front while it is in sync.
@@ -171,8 +196,7 @@ pub(super) fn policy_changed(
 ) {
     let Some(mut view) = chunk_view(namespace, chunks, snapshots, chunk) else { return };
     let in_sync = view.in_sync().count();
-    let is_enough = in_sync >= usize::from(view.policy.minimum);
-    if is_enough && chunks.history().below_minimum_since(chunk).is_some() {
+    if !view.lacks_minimum() && chunks.history().below_minimum_since(chunk).is_some() {
         chunks.history_mut().set_below_minimum(chunk, None);
         // Writes go on, and a late message of before must not say that none was acknowledged.
         view.epoch = Epoch(view.epoch.0 + 1);

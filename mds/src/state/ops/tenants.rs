@@ -121,7 +121,7 @@ pub(in crate::state) fn tenant_op(
                     (
                         file,
                         restraints_of(tables.namespace, over),
-                        tables.namespace.policy(over).ok().filter(|_| is_ordinary),
+                        tables.namespace.inode(over).ok().map(|inode| inode.policy).filter(|_| is_ordinary),
                     )
                 });
             let rename =
@@ -206,10 +206,11 @@ pub(super) fn restrain_copy(
 ) {
     let restraints = restraints_of(namespace, snapshots.limited_like(namespace, source));
     let source = snapshots.placed_like(namespace, source);
-    let around = |file| namespace.directory_of(file).and_then(|directory| namespace.policy(directory).ok());
+    let own = |file| namespace.inode(file).ok().map(|inode| inode.policy);
+    let around = |file| namespace.directory_of(file).and_then(own);
     // A snapshot's attributes are those of its time, and another directory's may be for its own quota.
     let keeps_policy = !snapshots.is_frozen(source) && around(source) == around(copy);
-    if let Some(policy) = if keeps_policy { namespace.policy(source).ok() } else { around(copy) } {
+    if let Some(policy) = if keeps_policy { own(source) } else { around(copy) } {
         replace_policy(namespace, chunks, snapshots, copy, policy, effects);
     }
     impose(namespace, copy, restraints);
@@ -224,7 +225,7 @@ fn replace_policy(
     policy: Policy,
     effects: &mut Vec<Effect>,
 ) -> bool {
-    if namespace.policy(file) == Ok(policy) {
+    if namespace.inode(file).is_ok_and(|inode| inode.policy == policy) {
         return false;
     }
     let replicas = Attribute::Replicas { normal: policy.normal, minimum: Some(policy.minimum) };

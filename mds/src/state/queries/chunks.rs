@@ -34,6 +34,7 @@ fn view_of(
         in_sync_until: chunks.history().in_sync_until(chunk),
         policy,
         is_shared: chunks.is_shared(chunk),
+        lacks_domains: chunks.history().lacks_domains(chunk),
     }
 }
 
@@ -131,13 +132,14 @@ pub(in crate::state) fn awaits_whole_replica(
     file: FileId,
     chunk: ChunkId,
 ) -> bool {
-    let (Some(view), Ok(inode)) = (chunk_view(namespace, chunks, snapshots, chunk), namespace.inode(file))
+    let (Some(view), Ok(policy)) = (chunk_view(namespace, chunks, snapshots, chunk), namespace.policy(file))
     else {
         return false;
     };
     let is_whole =
         |(cs, role): &(CsId, Role)| *role != Role::InSync && chunks.history().missed_nothing(chunk, *cs);
-    view.in_sync().count() < usize::from(inode.policy.minimum) && view.replicas.iter().any(is_whole)
+    (view.in_sync().count() < usize::from(policy.minimum) || view.lacks_domains)
+        && view.replicas.iter().any(is_whole)
 }
 
 /// Whether a file that is no snapshot has the chunk, and so may write to it or fork it.

@@ -18,7 +18,7 @@ pub fn policies_from(state: &State, first: FileId) -> impl Iterator<Item = (File
     let named = state.namespace().inodes_from(first).filter(|(file, inode)| inode.is_named(*file));
     named
         .filter(|(file, _)| state.snapshots().placed_like(state.namespace(), *file) == *file)
-        .map(|(file, inode)| (file, inode.policy))
+        .map(|(file, inode)| (file, state.namespace().with_default(inode.policy)))
 }
 
 /// As [`State::chunks_of`], but only their indexes and ids.

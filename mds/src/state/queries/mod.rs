@@ -7,6 +7,7 @@ mod ancestors;
 mod attachments;
 mod base_policies;
 mod chunks;
+mod domains;
 mod exports;
 mod families;
 mod files;
@@ -40,6 +41,7 @@ pub(super) use chunks::awaits_whole_replica;
 pub(crate) use chunks::{
     chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, missing_chunks,
 };
+pub(crate) use domains::{domain_of, lack_domains, required_spread, spread};
 pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
 };
@@ -77,7 +79,7 @@ pub(crate) use recovery::{
     may_add_lost_files,
 };
 pub use redundancy::Wish;
-pub(super) use redundancy::chunk_policy;
+pub(super) use redundancy::{chunk_policy, placement_attributes};
 pub(crate) use redundancy::{parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
 pub(crate) use repair::{RepairStep, may_give_up, repair_step};
 pub(super) use requests::remembers_answer_to;

@@ -105,6 +105,15 @@ impl Redundancy {
 
 /// The replicas, failure domain and tier that hold for a file's data.
 pub fn placement_policy(namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> Policy {
+    namespace.with_default(placement_attributes(namespace, snapshots, file))
+}
+
+/// The same as an inode stores it, for one that is to follow the default as well.
+pub(in crate::state) fn placement_attributes(
+    namespace: &Namespace,
+    snapshots: &Snapshots,
+    file: FileId,
+) -> Policy {
     namespace.get(snapshots.placed_like(namespace, file)).map_or(DEFAULT_POLICY, |inode| inode.policy)
 }
 

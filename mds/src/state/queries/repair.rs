@@ -26,7 +26,7 @@ pub fn repair_step(state: &State, view: &ChunkView, live: &dyn Fn(CsId) -> Liven
     let chunk = view.chunk;
     let change = |action| Some(RepairStep::Change(SetChange { chunk, epoch: view.epoch, action }));
     let in_sync: Vec<CsId> = view.in_sync().collect();
-    let normal = usize::from(view.policy.normal);
+    let normal = view.wanted_replicas();
     // Without a living primary nobody can fill anything.
     let primary = view.primary()?;
     if live(primary) != Liveness::Active {
@@ -67,7 +67,7 @@ pub fn repair_step(state: &State, view: &ChunkView, live: &dyn Fn(CsId) -> Liven
         return Some(RepairStep::Surplus);
     }
     // Below the minimum writes wait, so such a chunk does not wait for servers to return.
-    if in_sync.len() + awaited.len() < normal || in_sync.len() < usize::from(view.policy.minimum) {
+    if in_sync.len() + awaited.len() < normal || view.lacks_minimum() {
         return Some(RepairStep::Place);
     }
     None

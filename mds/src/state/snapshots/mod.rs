@@ -172,7 +172,7 @@ impl Snapshots {
         origin.filter(|origin| namespace.contains(*origin)).unwrap_or(file)
     }
 
-    /// The replicas, failure domain and tier that hold for the data of a file.
+    /// The replicas, failure domain and tier for the data of a file, as its inode stores them.
     pub(in crate::state) fn policy_of(&self, namespace: &Namespace, file: FileId) -> Option<Policy> {
         namespace
             .get(self.placed_like(namespace, file))

@@ -235,8 +235,9 @@ fn internals() -> Vec<Internal> {
         SetAction::Damaged { cs, force: true },
         SetAction::Yield { cs },
         SetAction::Lead { cs },
+        SetAction::AcceptDomains,
     ];
-    covers!(&actions, SetAction: Drop | AddLearner | Joined | Remove | Damaged | Yield | Lead);
+    covers!(&actions, SetAction: Drop | AddLearner | Joined | Remove | Damaged | Yield | Lead | AcceptDomains);
     let mut ops = vec![
         Internal::Noop,
         Internal::RegisterCs { cs, host_id: [6; 16], host: "h".into(), location: "room.row.rack".into(), tier: 3, shards: 7 },
@@ -754,6 +755,13 @@ fn state_at_level_9() -> State {
     state
 }
 
+fn state_at_level_10() -> State {
+    let mut state = state_at_level_9();
+    raise_level(&mut state, FeatureLevel::L10);
+    load(&mut state, [Block::LackingDomains(vec![ChunkId(1)]), Block::DefaultReplicas(2)]);
+    state
+}
+
 fn audit_author() -> crate::state::Author {
     let shown = wire::mds_api::AuditAuthor {
         node: Some(NodeId(1)),
@@ -777,7 +785,7 @@ fn the_author_of_an_entry_has_its_golden_bytes() {
 fn every_snapshot_record_has_its_golden_bytes() {
     let states = [
         state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
-        state_at_level_7(), state_at_level_8(), state_at_level_9(),
+        state_at_level_7(), state_at_level_8(), state_at_level_9(), state_at_level_10(),
     ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
@@ -797,6 +805,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
         | Counts | Spaces | Usage | Seats | Sites | Audit
+        | LackingDomains | DefaultReplicas
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -890,7 +890,7 @@ fn has_lost_blocks(chunk: ChunkId, state: &State) -> bool {
 
 /// Whether a chunk may get a new base.
 fn is_healthy(view: &ChunkView, world: &World<'_>) -> bool {
-    view.replicas.len() >= view.policy.minimum.into()
+    !view.lacks_minimum()
         && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves())
         && world.servers.state.recovery().is_none()
 }

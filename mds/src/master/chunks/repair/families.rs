@@ -165,7 +165,7 @@ pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
     let absent = original.replicas.iter().map(|replica| replica.0).filter(|cs| view.role_of(*cs).is_none());
     let awaited = absent.filter(|cs| world.fitness(*cs).for_repair() == Liveness::Inactive).count();
     let in_sync = view.in_sync().count();
-    in_sync >= usize::from(view.policy.minimum) && in_sync + awaited >= usize::from(view.policy.normal)
+    !view.lacks_minimum() && in_sync + awaited >= usize::from(view.policy.normal)
 }
 
 /// The chunks of each family that are being copied.

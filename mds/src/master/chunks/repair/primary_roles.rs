@@ -220,8 +220,8 @@ impl RecentTroubles {
                 world.state.cluster().in_maintenance(cs) || world.registry.away(cs, world.now).is_some()
             }
         };
-        let in_sync = view.in_sync().count() as u8;
-        (view.policy.minimum..=view.policy.normal).contains(&in_sync) && view.replicas.iter().all(stays)
+        (view.write_minimum()..=view.policy.normal.into()).contains(&view.in_sync().count())
+            && view.replicas.iter().all(stays)
     }
 }
 

@@ -3,7 +3,6 @@
 //! A primary asks for its set every two seconds while writes wait, and a writer repeats its Allocate while its fork has
 //! to wait. So a new master learns of all within seconds, and one that is not named again is forgotten.
 
-use super::lacks_minimum;
 use crate::state::ChunkView;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
@@ -20,11 +19,11 @@ pub struct PriorityChunks(BTreeMap<ChunkId, Timestamp>);
 impl PriorityChunks {
     /// Returns whether the chunk has become more urgent.
     pub fn note(&mut self, view: &ChunkView, now: Timestamp) -> bool {
-        lacks_minimum(view) && !on(Mutant::AwaitedChunkQueues) && self.0.insert(view.chunk, now).is_none()
+        view.lacks_minimum() && !on(Mutant::AwaitedChunkQueues) && self.0.insert(view.chunk, now).is_none()
     }
 
     pub fn includes(&self, view: &ChunkView) -> bool {
-        self.0.contains_key(&view.chunk) && lacks_minimum(view)
+        self.0.contains_key(&view.chunk) && view.lacks_minimum()
     }
 
     pub fn expire(&mut self, now: Timestamp) {

@@ -1,9 +1,8 @@
 //! The server to which repair copies a chunk, and the space that the copy may take there.
 
 use super::queue::Urgency;
-use super::{Plan, World, dismiss, families, has_surplus, lacks_minimum, source_of, space};
+use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
 use crate::master::chunks::placement::{self, Claim, CsView, Deviation, Missing};
-use crate::master::servers::Servers;
 use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
 use wire::data::MAX_REPLICAS;
 use wire::{CsId, Role};
@@ -13,18 +12,23 @@ use wire::{CsId, Role};
 fn remaining<'a>(view: &ChunkView, world: &'a World<'_>) -> Vec<&'a CsView> {
     let remains = |&&(cs, role): &&(CsId, Role)| {
         let is = |liveness| [world.fitness(cs).for_repair(), world.by_link(view, cs)].contains(&liveness);
-        let is_awaited = || !lacks_minimum(view) && (is(Liveness::Inactive) || world.is_excused(view, cs));
+        let is_awaited = || !view.lacks_minimum() && (is(Liveness::Inactive) || world.is_excused(view, cs));
         role != Role::Stale || !is(Liveness::Offline) && (!view.policy.is_capped() || is_awaited())
     };
     world.views(view.replicas.iter().filter(remains).map(|r| r.0))
 }
 
-fn missing_replica<'a>(view: &'a ChunkView, beside: &'a [&'a CsView], world: &World<'_>) -> Missing<'a> {
+fn missing_replica<'a>(
+    view: &'a ChunkView,
+    beside: &'a [&'a CsView],
+    is_below_minimum: bool,
+    world: &World<'_>,
+) -> Missing<'a> {
     Missing {
         policy: &view.policy,
         width: view.policy.normal.into(),
         beside,
-        is_below_minimum: view.in_sync().count() < usize::from(view.policy.minimum),
+        is_below_minimum,
         bytes: view.primary().map_or(0, |cs| space::replica_bytes(cs, world)),
     }
 }
@@ -45,13 +49,36 @@ pub(super) fn new_place(
     let is_behind_link =
         |cs: &CsId| !is_reachable(*cs) && world.fitness(*cs).serves_repair() && !world.is_leaving(*cs);
     let behind_links = view.with_role(Role::Stale).chain([best]).filter(is_behind_link).map(shared).min();
-    (lacks_minimum(view) || behind_links.is_none_or(|least| shared(place) <= least)).then_some(place)
+    (view.lacks_minimum() || behind_links.is_none_or(|least| shared(place) <= least)).then_some(place)
 }
 
+fn lacks_replicas(view: &ChunkView) -> bool {
+    view.in_sync().count() < usize::from(view.policy.minimum)
+}
+
+/// A server with which writes go on is better than any other, also if it is nearly full or a last resort. Without one, a
+/// duplicate still guards against the loss of a disk.
 fn place_among(
     view: &ChunkView,
     world: &World<'_>,
     is_allowed: &dyn Fn(CsId) -> bool,
+    random: &mut dyn FnMut() -> u64,
+) -> Option<CsId> {
+    let helps = |cs| !world.at_present().needs_other_domain(view, cs);
+    let may_duplicate = !view.lacks_domains || view.in_sync().count() < usize::from(view.policy.normal);
+    let usual =
+        may_duplicate.then(|| find_place(view, world, is_allowed, lacks_replicas(view), random)).flatten();
+    if usual.map_or(!view.lacks_domains, helps) {
+        return usual;
+    }
+    find_place(view, world, &|cs| is_allowed(cs) && helps(cs), true, random).or(usual)
+}
+
+fn find_place(
+    view: &ChunkView,
+    world: &World<'_>,
+    is_allowed: &dyn Fn(CsId) -> bool,
+    is_below_minimum: bool,
     random: &mut dyn FnMut() -> u64,
 ) -> Option<CsId> {
     if view.replicas.len() >= MAX_REPLICAS {
@@ -59,13 +86,13 @@ fn place_among(
     }
     let beside = remaining(view, world);
     let is_new = |c: &CsView| view.role_of(c.cs).is_none() && is_allowed(c.cs);
-    let replica = missing_replica(view, &beside, world);
+    let replica = missing_replica(view, &beside, is_below_minimum, world);
     if let Some(chosen) = replica.place(world.pool, &is_new, random) {
         let fits = |c: &CsView| is_new(c) && replica.fits_on(c, world.pool);
         return Some(families::place(view, chosen, &beside, &fits, world));
     }
     if replica.is_below_minimum {
-        let mut candidates = Servers::new(world.state, world.registry, world.now).last_resorts(world.pool);
+        let mut candidates = world.at_present().last_resorts(world.pool);
         candidates.retain(|c| is_new(c) && world.fitness(c.cs).serves_repair());
         if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {
             return chosen.pop();
@@ -125,8 +152,12 @@ pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &
     let is_small =
         view.role_of(target).is_some() || link.is_some_and(|link| link.stage == state::Stage::Coded);
     let claim = (!is_small).then(|| match urgency {
-        Urgency::Missing { .. } => missing_replica(view, &remaining(view, world), world)
-            .claim_on(&world.servers[&target], world.pool),
+        Urgency::Missing { .. } => {
+            let writes_wait = lacks_replicas(view)
+                || view.lacks_domains && !world.at_present().needs_other_domain(view, target);
+            missing_replica(view, &remaining(view, world), writes_wait, world)
+                .claim_on(&world.servers[&target], world.pool)
+        }
         _ => Claim::Repair,
     });
     let goes_last = claim == Some(Claim::Duplicate) && view.in_sync().count() > 1;

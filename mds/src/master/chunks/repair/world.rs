@@ -1,7 +1,7 @@
 //! The cluster as one step of repair sees it, and what that says about a single chunk.
 
 use super::queue::Urgency;
-use super::{KEEP, evacuation, lacks_minimum, lost_learners};
+use super::{KEEP, evacuation, lost_learners};
 use crate::master::chunks::placement::{self, Availability, CsView, Deviation, Pool};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
@@ -84,7 +84,7 @@ impl<'a> World<'a> {
         self.state.chunks().weight_of(chunk).div_ceil(4)
     }
 
-    fn at_present(&self) -> Servers<'a> {
+    pub(super) fn at_present(&self) -> Servers<'a> {
         let World { state, registry, now, offline_after, .. } = *self;
         Servers { state, registry, now, offline_after }
     }
@@ -116,7 +116,7 @@ impl<'a> World<'a> {
     pub(super) fn is_excused(&self, view: &ChunkView, cs: CsId) -> bool {
         self.state.cluster().in_maintenance(cs)
             && view.role_of(cs) == Some(Role::Stale)
-            && view.in_sync().count() >= usize::from(view.policy.minimum)
+            && !view.lacks_minimum()
     }
 
     /// Whether a stale replica can't return, because others have taken all places in its failure domain.
@@ -128,7 +128,7 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn evacuation(&self, view: &ChunkView) -> Option<SetAction> {
-        evacuation(view, self.state, &|cs| self.fitness(cs).serves_repair())
+        evacuation(view, self.at_present(), &|cs| self.fitness(cs).serves_repair())
     }
 
     pub(super) fn is_leaving(&self, cs: CsId) -> bool {
@@ -137,7 +137,7 @@ impl<'a> World<'a> {
 
     /// Whether a chunk may get a replica on a new server. No pause holds up writes.
     pub(super) fn may_add_replica(&self, view: &ChunkView) -> bool {
-        self.may_place || lacks_minimum(view) && !on(Mutant::PauseBlocksWrites)
+        self.may_place || view.lacks_minimum() && !on(Mutant::PauseBlocksWrites)
     }
 
     /// What a chunk needs next, apart from a new place that it may not get.
@@ -160,7 +160,8 @@ impl<'a> World<'a> {
 
     /// Whether a chunk needs something, now or when a server is no longer suspected.
     pub(super) fn wants(&self, view: &ChunkView) -> bool {
-        !lost_learners(view, self).is_empty()
+        view.lacks_domains
+            || !lost_learners(view, self).is_empty()
             || self.suspects_in_the_way(view).next().is_some()
             || self.slow_member(view).is_some()
             || self.evacuation(view).is_some()
@@ -240,8 +241,7 @@ impl<'a> World<'a> {
         let back = back.iter().any(|cs| was_in_sync(cs) && !self.is_leaving(*cs));
         let in_sync = view.in_sync().count();
         // Writes that wait resume sooner with the replica that is back.
-        let blocked = in_sync < usize::from(view.policy.minimum);
-        let one_will_do = blocked || in_sync + 1 == usize::from(view.policy.normal);
+        let one_will_do = view.lacks_minimum() || in_sync + 1 == usize::from(view.policy.normal);
         learners.find(|cs| !was_in_sync(cs)).filter(|_| back && one_will_do).map(drop)
     }
 
@@ -251,11 +251,12 @@ impl<'a> World<'a> {
         if !view.in_sync().any(|cs| is_slow(&cs)) {
             return None;
         }
-        let remain = view.in_sync().filter(|cs| self.fitness(*cs).serves_repair() && !is_slow(cs)).count();
-        let is_spared = remain >= usize::from(view.policy.minimum.max(1));
+        let remain: Vec<CsId> =
+            view.in_sync().filter(|cs| self.fitness(*cs).serves_repair() && !is_slow(cs)).collect();
+        let is_spared = self.at_present().keep_minimum(view, &remain);
         if let Some(stalled) = view.in_sync().find(|cs| self.fitness(*cs).must_leave_sets()) {
             // Below the minimum, writes wait either way. Without it reads go on, and another server can take a copy.
-            return (remain > 0).then(|| SetAction::Drop { cs: vec![stalled], force: !is_spared });
+            return (!remain.is_empty()).then(|| SetAction::Drop { cs: vec![stalled], force: !is_spared });
         }
         // A secondary that is being drained would be backfilled again at once, if it has no other place.
         let slow =

@@ -68,16 +68,17 @@ pub(super) fn policy(
 ) -> Vec<Change> {
     let Some(inode) = state.namespace().get(file) else { return Vec::new() };
     let Ok(attribute) = Attribute::parse(name, value) else { return Vec::new() };
-    let mut changed = inode.policy;
+    let before = state.namespace().with_default(inode.policy);
+    let mut changed = before;
     changed.set(attribute);
     let [old, new] = match attribute {
         Attribute::ChunkBytes(bytes) => [inode.chunk_bytes, bytes].map(|bytes| bytes.to_string()),
         Attribute::Replicas { .. } => {
-            [inode.policy, changed].map(|policy| format!("{}:{}", policy.normal, policy.minimum))
+            [before, changed].map(|policy| format!("{}:{}", policy.normal, policy.minimum))
         }
-        Attribute::Tier(_) => [inode.policy, changed].map(|policy| policy.tier.to_string()),
-        Attribute::FailureDomain(_) => [inode.policy, changed].map(|policy| policy.domain.to_string()),
-        Attribute::PerDomain(_) => [inode.policy, changed].map(|policy| policy.per_domain_text()),
+        Attribute::Tier(_) => [before, changed].map(|policy| policy.tier.to_string()),
+        Attribute::FailureDomain(_) => [before, changed].map(|policy| policy.domain.to_string()),
+        Attribute::PerDomain(_) => [before, changed].map(|policy| policy.per_domain_text()),
     };
     let own = (old != new).then(|| set(state, file, name, old, new));
     own.into_iter().chain(is_recursive.then(|| set_below(Place::of(state, file), name, value))).collect()

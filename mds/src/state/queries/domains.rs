@@ -1,0 +1,84 @@
+//! Counts replicas by their failure domains (docs/internals/placement.md, "The minimum in failure domains").
+//!
+//! The *spread* of some servers is their number, without those that are more in one failure domain than the policy wants.
+
+use crate::state::cluster::Cluster;
+use crate::state::config;
+use shards::mutant::{Mutant, on};
+use wire::CsId;
+use wire::attribute::Policy;
+use wire::mds_api::FailureDomain;
+
+/// What the servers of a failure domain have in common. Those without a location count as standing together.
+pub fn domain_of<'a>(
+    cs: CsId,
+    host_id: &'a [u8; 16],
+    location: &'a str,
+    domain: FailureDomain,
+) -> (CsId, &'a [u8]) {
+    let up_to = |names: usize| {
+        let end = location.match_indices('.').nth(names - 1).map_or(location.len(), |(at, _)| at);
+        (CsId(0), &location.as_bytes()[..end])
+    };
+    match domain {
+        FailureDomain::Disk => (cs, &[]),
+        FailureDomain::Host => (CsId(0), host_id),
+        FailureDomain::Rack => up_to(3),
+        FailureDomain::Row => up_to(2),
+        FailureDomain::Room => up_to(1),
+    }
+}
+
+/// Reads no further than to a spread of `most`. A server that `what-if` has made up is a domain of its own.
+fn spread_up_to(most: u8, cluster: &Cluster, policy: &Policy, servers: impl Iterator<Item = CsId>) -> usize {
+    let mut counted = Vec::new();
+    for cs in servers {
+        if counted.len() == usize::from(most) {
+            break;
+        }
+        let domain = match cluster.cs(cs) {
+            Some(record) => domain_of(cs, &record.host_id, &record.location, policy.domain),
+            None => (cs, &[][..]),
+        };
+        if counted.iter().filter(|other| **other == domain).count() < policy.most_per_domain() {
+            counted.push(domain);
+        }
+    }
+    counted.len()
+}
+
+/// The spread of these servers, as far as the minimum asks for it.
+pub fn spread(cluster: &Cluster, policy: &Policy, servers: &[CsId]) -> usize {
+    spread_up_to(policy.minimum, cluster, policy, servers.iter().copied())
+}
+
+/// The spread that a write needs: the minimum, or what the cluster has. A cluster with too few failure domains for the
+/// normal number of replicas is meant to share them, so it also goes on while one domain has no server that `is_up`.
+pub fn required_spread(cluster: &Cluster, policy: &Policy, is_up: &dyn Fn(CsId) -> bool) -> usize {
+    let staying = || cluster.staying_cs().map(|(cs, _)| cs);
+    let all = spread_up_to(policy.normal, cluster, policy, staying());
+    if all == usize::from(policy.normal) {
+        return policy.minimum.into();
+    }
+    let up = spread_up_to(policy.minimum, cluster, policy, staying().filter(|cs| is_up(*cs)));
+    up.max(all.saturating_sub(policy.most_per_domain())).min(policy.minimum.into())
+}
+
+/// Whether the minimum counts failure domains, and not only replicas.
+fn counts_domains(cluster: &Cluster) -> bool {
+    cluster.rules().counts_domains() && cluster.config_number(config::STRICT_DOMAINS) == 1
+}
+
+/// Whether these servers share failure domains, and are in too few of them for a write.
+pub fn lack_domains(
+    cluster: &Cluster,
+    policy: &Policy,
+    servers: &[CsId],
+    is_up: &dyn Fn(CsId) -> bool,
+) -> bool {
+    let spread = spread(cluster, policy, servers);
+    spread < servers.len().min(policy.minimum.into())
+        && counts_domains(cluster)
+        && spread < required_spread(cluster, policy, is_up)
+        && !on(Mutant::MinimumCountsReplicas)
+}
