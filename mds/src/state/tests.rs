@@ -2,6 +2,7 @@
 
 mod ancestry;
 mod bases;
+mod domains;
 mod frozen;
 mod golden;
 mod large;
