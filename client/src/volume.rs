@@ -183,6 +183,14 @@ impl Volume {
         self.inner.cluster.call(|done| handle.asks(set(done)))
     }
 
+    /// Has the cluster protect the file as a volume, without waiting. The MDS refuses that if it does so already.
+    pub(crate) fn declare(&self) {
+        if !self.inner.is_read_only {
+            let request = wire::ask::Request::into_message(wire::ask::declare_volume(self.inner.file));
+            self.inner.cluster.submit(Call::Mds { request, done: Box::new(drop) });
+        }
+    }
+
     fn released(cluster: &Cluster, file: FileId, is_read_only: bool, size: u64) -> Volume {
         let (size, losses, open) = (AtomicU64::new(size), AtomicU64::new(RELEASED), Mutex::new(None));
         let (cluster, is_reserved, inherited) = (cluster.clone(), AtomicBool::new(false), Mutex::new(None));
@@ -360,6 +368,15 @@ impl Volume {
         let size = self.inner.cluster.attr(self.inner.file)?.size_bytes;
         self.inner.size.store(size, SeqCst);
         Ok(size)
+    }
+
+    /// Fails for a file that was removed and is not open here, also while the trash keeps it.
+    pub fn check_named(&self) -> Result<()> {
+        let is_open = self.is_inherited() || self.open_file().is_some();
+        match is_open || self.inner.cluster.attr(self.inner.file)?.links > 0 {
+            true => Ok(()),
+            false => Err(ClientError::refused(Status::NotFound, "the volume was deleted")),
+        }
     }
 
     /// In bytes, as last learned.

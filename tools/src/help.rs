@@ -206,7 +206,9 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         property::BANDWIDTH_LIMIT => ("RATE", "Throughput of each file, such as 100MB/s"),
         property::BANDWIDTH_BURST => ("SIZE", "Bytes that an idle file saves up"),
         property::QUOTA => ("SIZE", "Space for all files below a directory"),
-        property::TRASH => ("DURATION", "How long a directory keeps removed files, as in 7d"),
+        property::TRASH => {
+            ("DURATION", "How long a directory keeps removed files, as in 7d; without it, volumes for a day")
+        }
         SNAPSHOT_SCHEDULE => ("RULES", "Periods and counts to keep: 1h:24,1d:7,1mo:12"),
         property::ENCODING => ("K+M", "Erasure coding: K fragments of data, M of parity"),
         property::COMPRESSION => ("lz4", "Compresses data when it is coded; or none"),

@@ -9,7 +9,8 @@ mod table;
 pub use replies::*;
 pub use table::*;
 
-use crate::mds_api::{MdsReply, MdsRequest};
+use crate::mds_api::{MdsReply, MdsRequest, VOLUME_XATTR};
+use crate::{ClientId, FileId};
 
 pub trait Request {
     type Reply;
@@ -27,11 +28,17 @@ pub struct UnexpectedReply {
     pub request: &'static str,
 }
 
+/// Makes a file a volume. It is refused with `Exists` if the file is declared one already, whose ctime then stays.
+pub fn declare_volume(file: FileId) -> SetXattr {
+    let (name, value) = (VOLUME_XATTR.into(), b"1".into());
+    SetXattr { client: ClientId(0), file, name, value, create_only: true, replace_only: false }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::LeaseId;
     use crate::mds_api::{SnapshotReply, SnapshotRequest, TrashRequest};
-    use crate::{FileId, LeaseId};
 
     #[test]
     fn a_request_becomes_its_message() {

@@ -31,11 +31,13 @@ pub const TOTAL_BANDWIDTH_LIMIT: &str = "total-bandwidth-limit";
 pub const QUOTA: &str = "quota";
 /// Not a property: what a directory with a quota uses, in the answer to [`PropertyRequest::Get`].
 pub const QUOTA_USED: &str = "quota-used";
-/// Seconds for which deleted files are kept. 0: they are not.
+/// Seconds for which deleted files are kept. 0: they are not. [`AUTO`]: all are kept as volumes are without this property.
 pub const TRASH: &str = "trash";
+/// Seconds for which the trash keeps a volume where no [`TRASH`] is set.
+pub const DEFAULT_TRASH_S: u64 = 86_400;
 /// `K+M` for [erasure coding](crate::coding), or [`NONE`].
 pub const ENCODING: &str = "encoding";
-/// Typed as the [`ENCODING`], and never stored: the master stores the encoding that it has chosen.
+/// A value of [`TRASH`]. As the [`ENCODING`] it is never stored: the master stores the encoding that it has chosen.
 pub const AUTO: &str = "auto";
 /// The tier of the fragments that hold parity. Without it they are on the tier of the data.
 pub const PARITY_TIER: &str = "parity-tier";
@@ -92,7 +94,7 @@ pub const KNOWN: &[Known] = &[
     limit(BANDWIDTH_LIMIT, parse_bandwidth, show_bytes),
     limit(BANDWIDTH_BURST, parse_bytes, show_bytes),
     Known { directories_only: true, is_inherited: false, ..limit(QUOTA, parse_quota, show_bytes) },
-    Known { directories_only: true, restrains: false, ..limit(TRASH, parse_seconds, show_seconds) },
+    Known { directories_only: true, restrains: false, ..limit(TRASH, parse_trash, show_seconds) },
     Known {
         is_inherited: false,
         restrains: false,
@@ -207,6 +209,10 @@ fn parse_tier(text: &str) -> Result<String, String> {
     }
 }
 
+fn parse_trash(text: &str) -> Result<String, String> {
+    if input::keyword(text) == AUTO { Ok(AUTO.into()) } else { parse_seconds(text) }
+}
+
 fn parse_seconds(text: &str) -> Result<String, String> {
     input::duration_in(text, input::SECOND, 0..=3650 * 86_400).map(|seconds| seconds.to_string())
 }
@@ -304,6 +310,7 @@ mod tests {
             (TRASH, "1w", "604800", "7d"),
             (TRASH, "1mo", "2592000", "30d"),
             (TRASH, "Off", "0", "0"),
+            (TRASH, "Auto", "auto", "auto"),
             (IOPS_LIMIT, "500/s", "500", "500"),
             (IOPS_LIMIT, "unlimited", "0", "0"),
             (BANDWIDTH_LIMIT, "100MB/s", "104857600", "100M"),

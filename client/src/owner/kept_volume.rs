@@ -79,6 +79,7 @@ fn is_loss(error: &ClientError) -> bool {
 impl KeptVolume {
     /// `volume` is released. `yields`: to whom an owner gives way.
     pub fn start(volume: Volume, yields: Yields) -> Result<KeptVolume> {
+        volume.declare();
         let state = Mutex::new(State { keeper: Keeper::new(volume.is_read_only()), ..State::default() });
         let shared =
             Arc::new(Shared { volume, yields, state, changed: Condvar::new(), in_call: Mutex::new(()) });

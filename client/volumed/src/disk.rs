@@ -303,6 +303,7 @@ impl Disk {
     }
 
     fn make_frontend(&self, volume: Volume) -> Result<Arc<dyn Frontend>> {
+        volume.check_named()?;
         volume.refresh_size()?;
         let Attachment { path, options, .. } = &self.attachment;
         let lanes = self.host.lanes.for_disk(self.host.next_disk.fetch_add(1, Ordering::Relaxed));

@@ -58,6 +58,29 @@ pub fn set_quota(volume: &Item) -> Outcome {
     tool::run(pstorage(&["set-attr"], volume.path()).arg(quota)).map(drop)
 }
 
+/// Has the cluster protect a new image as a volume, if it has the size of one.
+pub fn declare_volume(volume: &Item) -> Outcome {
+    let bytes = volume.record.capacity_bytes;
+    if !(1 << 20..=1 << 50).contains(&bytes) {
+        return Ok(());
+    }
+    tool::run(pstorage(&["volume", "create"], &volume.data()).arg(format!("{}K", bytes >> 10))).map(drop)
+}
+
+/// Has the trash keep all files of a volume that is about to be deleted, unless the administrator has set `trash`.
+pub fn keep_in_trash(volume: &Item) -> Outcome {
+    let text = tool::run(&mut pstorage(&["get-attr"], volume.path()))?;
+    let attributes: serde_json::Value = serde_json::from_str(&text).map_err(internal)?;
+    if attributes.get("trash").is_some() {
+        return Ok(());
+    }
+    match tool::run(pstorage(&["set-attr"], volume.path()).arg("trash=auto")) {
+        // A cluster that is being upgraded may not know this value.
+        Err(status) if !status.message().contains("trash: ") => Err(status),
+        _ => Ok(()),
+    }
+}
+
 /// Gives `to` the data that `from` has at one moment. Neither depends on the other afterwards.
 pub fn clone(from: &Item, to: &Item) -> Outcome {
     to.sync()?;

@@ -120,6 +120,9 @@ impl Controller {
                 return Err(in_use(&item, attachment));
             }
             cluster::prepare_deletion(item.path())?;
+            if collection == Volumes {
+                cluster::keep_in_trash(&item)?;
+            }
         }
         self.catalog.delete(collection, id).map(|()| Empty {})
     }
@@ -308,6 +311,9 @@ fn fill(draft: &Item, origin: Option<&Item>, accesses: &[Access]) -> Outcome {
     }
     let image = File::options().write(true).open(&data).map_err(at(&data))?;
     filesystem::extend(&image, draft.record.capacity_bytes).map_err(at(&data))?;
+    if origin.is_none() {
+        cluster::declare_volume(draft)?;
+    }
     if origin.is_some() && accesses.iter().all(|access| access.is_read_only() && access.fs_type.is_some()) {
         filesystem::replay_journal(&data)?;
     }

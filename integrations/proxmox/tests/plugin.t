@@ -157,6 +157,19 @@ ok(!-e $plugin->filesystem_path($one, $tree), 'and removed with its snapshots');
 is($hostname->('200/subvol-200-disk-0.subvol'), 'template', 'its clone stays');
 is((stat("$top/node2/images/200/subvol-200-disk-0.subvol"))[2] & oct(777), oct(755), 'with the mode of a root directory');
 
+# What is freed comes back from the trash.
+{
+    my $restore = sub { PVE::Storage::Custom::PStoragePlugin::pstorage($one, 'trash', 'restore', shift) };
+    $restore->(scalar $plugin->filesystem_path($one, $tree));
+    is($hostname->($tree), 'template', 'a freed subvolume is restored');
+    my $image = '100/vm-100-disk-7.raw';
+    my $file  = $plugin->filesystem_path($one, $image);
+    put($file, 'x' x 2**20);
+    $plugin->free_image('pcs1', $one, $image, 0, 'raw');
+    $restore->($file);
+    ok(content($two, $image) eq 'x' x 2**20, 'and so is an image');
+}
+
 for my $case (
     [1, 'snapshot', $qcow2 =~ s/base/vm/xr], [0, 'snapshot', $subvolume], [0, 'sparseinit', $subvolume],
     [0, 'copy', $subvolume, $before], [1, 'copy', $subvolume], [1, 'copy', $tree], [1, 'clone', $tree],

@@ -22,6 +22,8 @@ use wire::{ClientId, FileId, LeaseId, Status};
 
 /// How long a request to open a file for writing waits for clients that only read it.
 const MAKE_WAY: Duration = Duration::from_millis(200);
+/// How long the removal of a volume waits for its writer. A mount returns a lease only after `close` has returned.
+const CLOSED_WITHIN: Duration = Duration::from_secs(2);
 /// A request whose work takes several ticks waits until that is done. This only limits its other waits.
 pub(super) const LONG_WORK: Duration = Duration::from_secs(10);
 
@@ -63,6 +65,27 @@ pub(super) fn refuse(status: Status, detail: impl Into<String>) -> Verdict {
     Err(Stop::Refuse(Refusal { status, detail: detail.into() }))
 }
 
+/// A rename of a volume that has a writer must not fail in the way that makes `mv` copy it.
+fn check_copied_volumes(
+    request: &MdsRequest,
+    by_rights: &Result<(), Refusal>,
+    deadline: Deadline,
+    cx: &Context<'_>,
+) -> Verdict {
+    match queries::written_volume_copied_after(cx.state, request, by_rights) {
+        Some((_, refusal)) if deadline.is_over(cx.now()) => Err(refusal.into()),
+        Some((file, _)) => wait(Wait::File { file, within: CLOSED_WITHIN }),
+        None => Ok(()),
+    }
+}
+
+/// The state refuses the removal if the writer is still there afterwards.
+fn await_closed_volumes(request: &MdsRequest, deadline: Deadline, cx: &Context<'_>) -> Verdict {
+    let written =
+        queries::written_volume_removed_by(cx.state, request).filter(|_| !deadline.is_over(cx.now()));
+    written.map_or(Ok(()), |file| wait(Wait::File { file, within: CLOSED_WITHIN }))
+}
+
 impl Master {
     /// Also brings the request into the form that the state expects: a confined node's root becomes its directory, and a
     /// property gets its stored value.
@@ -78,7 +101,9 @@ impl Master {
 
         // Rights precede all that looks at a file, so that no refusal tells of files outside the sender's subtree.
         upgrade::check_level(request, cx)?;
-        sender.admit(state, request)?;
+        let by_rights = sender.admit(state, request);
+        check_copied_volumes(request, &by_rights, deadline, cx)?;
+        by_rights?;
         self.fence_requests.admit(requester.conn, request, state)?;
 
         // What the files forbid precedes all waits, so that such a request disturbs no other client.
@@ -90,6 +115,7 @@ impl Master {
         // The request's own work begins only when no other work is in its way.
         self.check_barriers(request, cx)?;
         self.delegations.check(requester, request, deadline, &mut self.sessions, cx)?;
+        await_closed_volumes(request, deadline, cx)?;
         self.measure_trees(request, cx)?;
         self.truncate_in_steps(requester, request, cx)?;
 

@@ -103,6 +103,7 @@ impl Master {
         super::files::trash::expire(cx);
         if !self.registry.is_old_copy() && !self.registry.in_grace(now) {
             self.early_expiry.step(self.topology.pool(), &self.repair, cx);
+            self.quota_expiry.step(cx);
         }
         super::clients::volume_list::advance_scan(self, cx);
         super::chunks::salvage::reclaim(&self.registry, cx);

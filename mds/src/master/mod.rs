@@ -91,6 +91,7 @@ pub struct Master {
     repair: Repair,
     copy_rates: cluster::copy_rates::CopyRates,
     early_expiry: files::trash::EarlyExpiry,
+    quota_expiry: files::kept_volumes::QuotaExpiry,
     coding: chunks::coding::Coding,
     evacuations: Evacuations,
     stop_grants: clients::hosts::StopGrants,

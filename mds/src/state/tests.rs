@@ -16,6 +16,7 @@ mod saved_attributes;
 mod tenants;
 mod trash;
 mod verify;
+mod volumes;
 
 use super::format::{Block, load_block};
 use super::*;

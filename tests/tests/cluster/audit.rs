@@ -74,7 +74,7 @@ fn commands_are_recorded_with_their_user_and_survive_the_master() {
         "clone /vms/a.raw /vms2.raw",
         "delete-snapshot /vms/a.raw s1",
         "set-attr-below /vms replicas 1:1",
-        "delete /vms/a.raw 2097152",
+        "delete /vms/a.raw 2097152 trash",
     ];
     assert_eq!(changes(&found), expected);
     let node = &c.json(&["show-role"])["node"];
@@ -85,7 +85,7 @@ fn commands_are_recorded_with_their_user_and_survive_the_master() {
     let all = admin(&c, "get-event --audit");
     assert!(all.contains("Z set-config mds.usage.keep_days: 100 -> 5, by alice on "), "{all}");
     let events = admin(&c, "get-event");
-    assert!(events.contains(" AUD  INF delete /vms/a.raw: was 2097152, by alice on "), "{events}");
+    assert!(events.contains(" AUD  INF delete /vms/a.raw: 2097152 -> trash, by alice on "), "{events}");
 
     c.kill(&format!("mds{}", c.master()));
     assert_eq!(admin(&c, "get-event --audit"), all);
@@ -183,7 +183,7 @@ fn a_search_follows_renames() {
     let seen = |path: &str| {
         changes(api.call(&token, &format!("GET /audit?path={path}")).1["entries"].as_array().unwrap())
     };
-    assert_eq!(seen("/gone.raw"), ["rename /", "delete /gone.raw 1048576", "clone /a.raw /gone.raw"]);
+    assert_eq!(seen("/gone.raw"), ["rename /", "delete /gone.raw 1048576 trash", "clone /a.raw /gone.raw"]);
     let all = seen("/");
     assert_eq!(all[4..], ["resize /a.raw 0 1048576", "create /a.raw", "create-directory /"], "{all:#?}");
 }
@@ -322,7 +322,7 @@ fn a_tenant_sees_only_its_own_and_its_flood_displaces_nothing_else() {
     call(&one, r#"PATCH /volume?path=/a.raw {"size_bytes": 2097152}"#);
     call(&one, "DELETE /volume?path=/a.raw");
     let expected = [
-        "delete /a.raw 2097152",
+        "delete /a.raw 2097152 trash",
         "resize /a.raw 1048576 2097152",
         "resize /a.raw 0 1048576",
         "create /a.raw",

@@ -110,6 +110,7 @@ mod tracing;
 mod transfer;
 mod trash;
 mod typed_input;
+mod undo;
 mod upgrade;
 mod usage_records;
 mod vhost;

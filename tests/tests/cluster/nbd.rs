@@ -14,7 +14,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts `pstorage nbd` with what `complete` adds, and waits until the socket is there.
-fn serve(c: &Cluster, socket: &str, complete: impl FnOnce(&mut Command) -> &mut Command) -> Running {
+pub fn serve(c: &Cluster, socket: &str, complete: impl FnOnce(&mut Command) -> &mut Command) -> Running {
     let mut nbd = Command::new(programs().join("pstorage"));
     nbd.args(["-c", "local", "--etc", &c.dir.path("etc"), "nbd", "--socket", socket]);
     nbd.stdin(Stdio::null()).stdout(Stdio::null());

@@ -1,7 +1,8 @@
-//! `trash`: lists, restores and deletes what was removed below directories with the attribute `trash`.
+//! `trash`: lists, restores and deletes former volumes, and what was removed below directories with the attribute `trash`.
 
 use crate::{Context, Outcome, Paths, confirm, retention, tables};
 use admin::mds_link::MdsLink;
+use admin::operations::{resolve_file, snapshots};
 use serde_json::{Value, json};
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
 use wire::ask;
 use wire::mds_api::{
-    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, Restored, TrashEntry, TrashTotals, lies_below,
+    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, Restored, SnapshotId, TrashEntry, TrashTotals, lies_below,
 };
 use wire::{FileId, ROOT};
 
@@ -30,7 +31,7 @@ pub enum Action {
         #[arg(long, value_name = "DURATION", value_parser = retention::flag("--since", AGES_S))]
         since: Option<u64>,
     },
-    /// Brings back a file, or a directory with all that was removed from it. Never replaces anything.
+    /// Brings back a file, or a directory with all that was removed from it. Replaces nothing without --replace.
     ///
     /// Example: pstorage -c pcs1 trash restore /vm/web1.raw
     Restore {
@@ -41,6 +42,10 @@ pub enum Action {
         /// Restore it under this path.
         #[arg(long, value_name = "PATH")]
         to: Option<String>,
+        /// Give the file that is there now these contents, as after a rollback or truncation. The trash keeps those that a
+        /// volume has now.
+        #[arg(long, conflicts_with = "to")]
+        replace: bool,
         /// This version, by its ID in the list, in place of the last one.
         #[arg(long)]
         id: Option<u64>,
@@ -91,6 +96,9 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
                 json!({ "entries": listed, "files": files, "used_bytes": used_bytes }),
                 &table(&entries),
             )
+        }
+        Action::Restore { path, replace: true, id, since, .. } => {
+            replace(context, &mut link, &plain(&path)?, id.map(FileId), since.map_or(0, ago_ms))
         }
         Action::Restore { path, to, id, since, .. } => {
             let to = to.as_deref().map(plain).transpose()?;
@@ -212,6 +220,57 @@ fn empty(context: &Context, link: &mut MdsLink, top: &str, older_than_s: Option<
     context.tell(json!(totals), &format!("Deleted from the trash: {}.", describe(totals)))
 }
 
+/// The version of a path that has this id, or else the last one since that time.
+fn version<'a>(
+    entries: &'a [TrashEntry],
+    path: &str,
+    id: Option<FileId>,
+    from_ms: u64,
+) -> Option<&'a TrashEntry> {
+    entries
+        .iter()
+        .rfind(|entry| entry.path == path && id.map_or(entry.removed_ms >= from_ms, |id| entry.file == id))
+}
+
+fn no_such_version(path: &str, id: Option<FileId>) -> String {
+    let with_id = id.map_or(String::new(), |id| format!(" with the ID {id}"));
+    format!("the trash has no {}{with_id}: 'trash list' shows what it has", shown(path))
+}
+
+/// The file keeps its snapshots, attributes and other names, because it is rolled back to a snapshot of the entry.
+fn replace(context: &Context, link: &mut MdsLink, path: &str, id: Option<FileId>, from_ms: u64) -> Outcome {
+    let entries = entries_around(link, path)?;
+    let entry = version(&entries, path, id, from_ms).ok_or_else(|| no_such_version(path, id))?;
+    if entry.kind != FileKind::File {
+        return Err(format!("{}: only a regular file can replace another", shown(path)));
+    }
+    let file = resolve_file(link, path)?.file;
+    let name = format!("trash-{}", entry.file);
+    // The id lets a repeated command go on with the snapshot of an interrupted one.
+    let snapshot_id = SnapshotId((u128::from(file.0) << 64 | u128::from(entry.file.0)).to_be_bytes());
+    let snapshot = match snapshots::list(link, file)?.into_iter().find(|snapshot| snapshot.id == snapshot_id)
+    {
+        Some(snapshot) => snapshot,
+        None => link.ask(ask::CreateSnapshot {
+            file,
+            source: entry.file,
+            name,
+            id: snapshot_id,
+            created_ms: None,
+        })?,
+    };
+    let rolled_back = snapshots::rollback(link, file, &snapshot.name);
+    let deleted = snapshots::delete_listed(link, file, &snapshot);
+    rolled_back.and(deleted).map_err(|error| error.about(path))?;
+    match link.ask(ask::PurgeTrash { files: vec![entry.file] }) {
+        // The replaced contents may have displaced the entry, and then a tenant no longer sees it.
+        Err(error) if error.status().is_none() => return Err(error.into()),
+        _ => {}
+    }
+    let text = format!("{path} has the contents that it had until {}.", tables::iso_time(entry.removed_ms));
+    context.tell(json!({ "path": path, "restored": 1, "skipped": [] }), &text)
+}
+
 fn restore(
     context: &Context,
     link: &mut MdsLink,
@@ -222,10 +281,7 @@ fn restore(
 ) -> Outcome {
     let entries = entries_around(link, path)?;
     let mut plan = Plan::new(link, &entries, from_ms);
-    let is_meant = |entry: &&TrashEntry| {
-        entry.path == path && id.map_or(entry.removed_ms >= from_ms, |id| entry.file == id)
-    };
-    let chosen = entries.iter().rfind(is_meant);
+    let chosen = version(&entries, path, id, from_ms);
     // What is missing in directories that exist comes first: it was removed after any earlier directory of their paths.
     if to.is_none() && id.is_none() {
         let below = entries.iter().rev().filter(|entry| entry.path != path && lies_below(&entry.path, path));
@@ -247,12 +303,14 @@ fn restore(
                 None => plan.add_way_to(entry)?,
             };
             if !plan.add_tree(entry, directory, name_of(target))? && plan.restored.is_empty() {
-                return Err(format!("{} exists: restore it under another path with --to", shown(target)));
+                return Err(format!(
+                    "{} exists: restore it under another path with --to, or add --replace",
+                    shown(target)
+                ));
             }
         }
         None if plan.restored.is_empty() && plan.skipped.is_empty() => {
-            let with_id = id.map_or(String::new(), |id| format!(" with the ID {id}"));
-            return Err(format!("the trash has no {}{with_id}: 'trash list' shows what it has", shown(path)));
+            return Err(no_such_version(path, id));
         }
         None => {}
     }

@@ -100,6 +100,11 @@ impl RangeLock {
         self.kind == LockKind::Exclusive || self.is_in_qemus_table()
     }
 
+    /// Whether QEMU says by this lock that it may write to the image.
+    pub fn is_qemus_write_lock(&self) -> bool {
+        self.kind == LockKind::Shared && self.is_in_qemus_table()
+    }
+
     /// QEMU's locks on neighbouring bytes merge, but a reader's lock on a whole file is none of them.
     fn is_in_qemus_table(&self) -> bool {
         const FIRST_BYTE: u64 = 100;

@@ -1,4 +1,4 @@
-//! The trash: files and directories that were removed below a directory with the property [`crate::property::TRASH`].
+//! The trash: former volumes, and all that was removed below a directory with the property [`crate::property::TRASH`].
 
 use super::FileKind;
 use crate::FileId;

@@ -8,7 +8,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const VOLUME_SECTOR_BYTES: u64 = 512;
 pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
 
-/// With this extended attribute a file is a volume whatever its name and size. Clones, mirrors and backups copy it.
+/// With this extended attribute a file is a volume whatever its name and size, and the cluster protects it as one. Clones,
+/// mirrors and backups copy it.
 pub const VOLUME_XATTR: &str = "user.pstorage.volume";
 /// A clone of the HTTP API has the numbers of its original and of itself here, as text.
 pub const CLONE_ORIGIN_XATTR: &str = "pstorage.clone-of";

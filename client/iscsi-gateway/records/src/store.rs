@@ -296,7 +296,8 @@ impl Store {
     pub fn create_lun(&self, iqn: &str, lun: u16, size_bytes: u64) -> Result {
         let path = self.lun_path(iqn, lun);
         let file = self.cluster.create(&path, 0o600, true).map_err(Error::cluster(&path))?;
-        let sized = file.truncate(size_bytes);
+        let declared = self.cluster.mds(ask::declare_volume(file.handle().file));
+        let sized = declared.and_then(|()| file.truncate(size_bytes));
         sized.and(file.close()).map_err(|error| {
             let _ = self.cluster.unlink(&path); // Of no use without its size.
             Error::cluster(&path)(error)

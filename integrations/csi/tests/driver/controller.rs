@@ -37,6 +37,25 @@ fn without_the_mount_the_driver_says_who_it_is_and_does_nothing() {
 }
 
 #[test]
+fn a_deleted_volume_comes_back_from_the_trash() {
+    let Some(site) = Site::new() else { return };
+    let node = &site.nodes[0];
+    let kinds = [("image", mounted("ext4", SINGLE_NODE_WRITER)), ("directory", mounted("", MULTI_NODE_MULTI_WRITER))];
+    for (id, capability) in kinds {
+        site.create(&creating(id, 32, &capability));
+        write_synced(&site.start_pod(node, id, &capability).join("file"), id).unwrap();
+        site.stop_pod(node, id);
+        site.controller.act("DeleteVolume", &by_id(id)).unwrap();
+        let (from, to) = (format!("/kubernetes/tmp/volumes-{id}"), format!("/kubernetes/volumes/{id}"));
+        site.cluster.pstorage(&["trash", "restore", &from, "--to", &to]);
+        let attach = || site.controller.act("ControllerPublishVolume", &node.attaching(id, &capability));
+        wait_until("the mount shows the volume", || attach().is_ok());
+        assert_eq!(std::fs::read_to_string(site.start_pod(node, id, &capability).join("file")).unwrap(), id);
+        site.stop_pod(node, id);
+    }
+}
+
+#[test]
 fn volumes_and_snapshots_follow_the_rules() {
     let Some(site) = Site::new() else { return };
     let (controller, [one, two]) = (&site.controller, &site.nodes);

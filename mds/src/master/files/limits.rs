@@ -249,20 +249,36 @@ impl LimitWatch {
                 self.fit(*from_parent, Some(*to_parent), state, || other().saturating_sub(moved()))
             }
             Op::Posix(change) => self.admit_posix(change, state),
-            // An entry counts where it was removed, so only one that comes back elsewhere needs room.
-            Op::Trash(op) => {
-                let TrashOp::Restore(entries) = &**op else { return Ok(None) };
-                let mut growth = None;
-                for (file, directory, _) in entries {
-                    let added = self.fit(*directory, Some(*file), state, || {
-                        self.sizes.bytes(Tree::Moved(*file), state)
-                    })?;
-                    growth = growth.or(added);
-                }
-                Ok(growth)
-            }
+            Op::Trash(op) => match &**op {
+                TrashOp::Restore(entries) => self.admit_restore(entries, state),
+                _ => Ok(None),
+            },
             _ => Ok(None),
         }
+    }
+
+    /// An entry that counts where it was removed needs room only if it comes back elsewhere. Those that are kept outside the
+    /// quota have to fit together.
+    fn admit_restore(
+        &self,
+        entries: &[(FileId, FileId, String)],
+        state: &State,
+    ) -> Result<Option<Growth>, Refusal> {
+        let mut growth = None;
+        let mut returning = ByNumber::<FileId, u64>::default();
+        for &(file, directory, _) in entries {
+            let Some(bytes) = state.quotas().kept_bytes_of(file) else {
+                let bytes = || self.sizes.bytes(Tree::Moved(file), state);
+                growth = growth.or(self.fit(directory, Some(file), state, bytes)?);
+                continue;
+            };
+            for quota in state.quotas_over(directory) {
+                let sum = returning.entry(quota.directory).or_default();
+                *sum = sum.saturating_add(bytes);
+                growth = grow_within(directory, Some(self.room_in(quota, state)), || *sum)?.or(growth);
+            }
+        }
+        Ok(growth)
     }
 
     fn admit_posix(&self, change: &PosixChange, state: &State) -> Result<Option<Growth>, Refusal> {

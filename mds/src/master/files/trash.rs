@@ -9,8 +9,7 @@ use shards::mutant::{Mutant, on};
 use shards::{Timestamp, plural};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use wire::mds_api::{FailureDomain, MAX_TRASH_BATCH, Severity};
-use wire::property::TRASH;
+use wire::mds_api::{AttrChange, FailureDomain, MAX_TRASH_BATCH, Severity};
 use wire::{ChunkId, ClientId, CsId, FileId};
 
 /// An entry that had expired for longer when this server started shows an outage, or a wrong clock.
@@ -34,7 +33,7 @@ pub fn expire(cx: &mut Context<'_>) {
     }
 }
 
-fn propose(op: TrashOp, cx: &mut Context<'_>) {
+pub(super) fn propose(op: TrashOp, cx: &mut Context<'_>) {
     let op = Op::Trash(Box::new(op));
     let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
     let _ = cx.propose(&command, Waiter::Nobody); // The next call proposes it again.
@@ -179,9 +178,14 @@ pub fn with_safe_time(command: &Command, cx: &Context<'_>) -> Option<Command> {
             | Op::Tenant(_)
             | Op::Frozen(_)
             | Op::Mirror(_)
+            | Op::SetAttr { change: AttrChange { size_bytes: Some(0), .. }, .. }
     );
     let latest_ms = cx.latest_ms();
     let is_behind = latest_ms > time_ms + MAX_SKEW_MS as u64;
-    (removes && is_behind && cx.state.namespace().properties().files_with(TRASH).next().is_some())
-        .then(|| Command::Client { client: *client, request: *request, time_ms: latest_ms, op: op.clone() })
+    (removes && is_behind && queries::may_keep_in_trash(cx.state)).then(|| Command::Client {
+        client: *client,
+        request: *request,
+        time_ms: latest_ms,
+        op: op.clone(),
+    })
 }

@@ -93,6 +93,11 @@ impl EntryRules {
         self.0 >= FeatureLevel::L9
     }
 
+    /// Whether the trash keeps volumes by default, and a volume with a writer can't be removed.
+    pub fn protects_volumes(self) -> bool {
+        self.0 >= FeatureLevel::L10
+    }
+
     /// Whether ancestry serves to count space: it outlives a recovery, and adds to the work of a deletion.
     pub fn counts_space(self) -> bool {
         self.0 >= FeatureLevel::L9

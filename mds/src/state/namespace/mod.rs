@@ -50,6 +50,8 @@ pub const DEFAULT_POLICY: Policy =
 const LONGEST_PATH_BYTES: usize = 4096;
 /// In `Namespace::flags`.
 const IMMUTABLE: u8 = 1;
+/// A row of the properties, from when the trash takes a file until that is restored or gone.
+const OUTSIDE_QUOTA: &str = "outside-quota";
 
 #[derive(Clone, Default)]
 pub struct Namespace {
@@ -98,7 +100,23 @@ impl Namespace {
 
     pub(in crate::state) fn take_from_trash(&mut self, file: FileId) -> Option<Trashed> {
         self.properties.note_policy_change(file);
+        self.touch(file);
         self.trash.remove(file)
+    }
+
+    /// Whether the trash has kept the file on terms that nobody has set, so that it must not use up a quota.
+    pub fn is_outside_quota(&self, file: FileId) -> bool {
+        self.properties.own(file, OUTSIDE_QUOTA).is_some()
+    }
+
+    pub(in crate::state) fn set_outside_quota(&mut self, file: FileId, is_outside: bool) {
+        self.properties.set(file, OUTSIDE_QUOTA, is_outside.then_some(""));
+        self.touch(file);
+    }
+
+    /// Has the quotas charge a file anew, although its inode stays as it is.
+    fn touch(&mut self, file: FileId) {
+        self.inodes.get_mut(file);
     }
 
     /// Also a file that is being reclaimed, which [`Namespace::inode`] takes for gone.
@@ -616,6 +634,7 @@ impl Namespace {
     }
 
     pub(in crate::state) fn set_reclaiming(&mut self, file: FileId, is_reclaimed: bool) {
+        self.touch(file);
         match is_reclaimed {
             true => self.reclaiming.insert(file),
             false => self.reclaiming.remove(&file),

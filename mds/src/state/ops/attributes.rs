@@ -1,6 +1,7 @@
 //! Changes the size, the times, the owner and the extended attributes of a file.
 
 use super::chunks::give_up_chunks;
+use super::trash::keep_contents;
 use super::{Answered, Tables};
 use crate::state::answer::refuse;
 use crate::state::namespace::{Body, FILL_XATTR, MARK_XATTR, Namespace, acl};
@@ -23,6 +24,9 @@ pub(in crate::state) fn set_attr(
     // A client may repeat this after its session has ended: it must not cut off what others wrote since.
     if cuts && !tables.leases.writes(tables.namespace, client, file) {
         return refuse(Status::LeaseLost, format!("file {file} is not open for writing"));
+    }
+    if cuts && change.size_bytes == Some(0) {
+        keep_contents(tables.namespace, tables.chunks, file, now);
     }
     let has_posix = tables.namespace.rules().has_posix();
     let inode = tables.namespace.inode_mut(file)?;

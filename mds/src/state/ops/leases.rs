@@ -3,6 +3,7 @@
 use super::chunks::give_up_chunks;
 use super::owners::{note_writer, revoke_generation, suspend_generation, suspension_ahead};
 use super::reclaim::drop_if_unused;
+use super::volumes::check_not_deleted;
 use super::{Answered, Tables};
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::leases::Leases;
@@ -21,6 +22,9 @@ pub(in crate::state) fn open_file(
 ) -> Answered {
     let Tables { namespace, leases, cluster, recoveries, effects, .. } = tables;
     check_reclaim(namespace, leases, file, reclaim)?;
+    if mode == LeaseMode::Write {
+        check_not_deleted(namespace, leases, client, file)?;
+    }
     match namespace.inode(file)?.kind() {
         FileKind::File => {}
         FileKind::Directory => return refuse(Status::IsDirectory, format!("file {file}")),

@@ -2,10 +2,11 @@
 
 use super::Tables;
 use super::reclaim::drop_if_unused;
+use super::volumes::declare_locked;
 use crate::state::answer::{Effect, Refusal};
 use crate::state::format::stored;
 use crate::state::format::stored::As;
-use crate::state::queries::may_hold;
+use crate::state::queries::{has_qemus_write_lock, may_hold};
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::mds_api::{Holding, LockRequest, MdsReply};
 use wire::{ClientId, FileId};
@@ -48,6 +49,9 @@ pub(in crate::state) fn lock_op(
         LockOp::Set { file, holding } => {
             may_hold(tables.namespace, tables.leases, client, *file, holding)?;
             put_holding(tables, client, *file, Some(holding.clone()));
+            if has_qemus_write_lock(holding) {
+                declare_locked(tables.namespace, tables.snapshots, *file);
+            }
         }
         LockOp::Drop { file } => put_holding(tables, client, *file, None),
     }

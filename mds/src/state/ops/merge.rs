@@ -7,7 +7,7 @@ use super::files::unlinked;
 use super::rollback::{create_like, restore_chunks, restore_inode};
 use super::saved_attributes::{check_keeps_restraints, restore_attributes, restores_attributes};
 use super::tenants::restrain_copy;
-use super::trash::keep_in_trash;
+use super::trash::{keep_contents, keep_in_trash};
 use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
@@ -42,7 +42,10 @@ pub(super) fn advance_merge(
                 let work = restore_pair(tables, merge);
                 let Some(next) = merge.pop() else { return Ok(Progress::Done) };
                 let is_directory = tables.namespace.is_directory(next.1);
-                merge.enter(if is_directory { MergePhase::Removing } else { MergePhase::Adding }, next);
+                match is_directory {
+                    true => merge.enter(MergePhase::Removing, next),
+                    false => begin_adding(tables, merge, next),
+                }
                 work
             }
         };
@@ -122,9 +125,18 @@ fn remove_next(tables: &mut Tables, merge: &mut Merge) -> usize {
                 *merge.removal_mut() = Removal::of(live, name, child);
             }
         }
-        None => merge.enter(MergePhase::Adding, (live, frozen)),
+        None => begin_adding(tables, merge, (live, frozen)),
     }
     1
+}
+
+/// A file's chunks are restored from here on, perhaps in several steps. So this is the moment to keep what they replace.
+fn begin_adding(tables: &mut Tables, merge: &mut Merge, (live, frozen): Pair) {
+    let body = |file| tables.namespace.get(file).map(|inode| &inode.body);
+    if tables.namespace.chunk_count_of(live) > 0 && body(live) != body(frozen) {
+        keep_contents(tables.namespace, tables.chunks, live, merge.now());
+    }
+    merge.enter(MergePhase::Adding, (live, frozen));
 }
 
 /// Descends or removes a name. Returns the work done, or `None` if the tree is gone.

@@ -42,6 +42,7 @@ mod space;
 mod sweep;
 mod tenants;
 mod trash;
+mod volumes;
 
 pub(super) use attachments::change_attachment;
 pub(super) use attributes::{remove_xattr, set_attr, set_xattr};
@@ -96,7 +97,7 @@ pub(super) use tenants::tenant_op;
 pub use trash::TrashOp;
 #[cfg(test)]
 pub(super) use trash::keep_in_trash;
-pub(super) use trash::trash_op;
+pub(super) use trash::{keeps_contents, trash_op};
 
 use crate::state::answer::{Effect, Refusal};
 use crate::state::chunks::Chunks;

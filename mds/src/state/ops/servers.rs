@@ -3,6 +3,7 @@
 use super::Tables;
 use super::coding::lose_fragments;
 use super::sets::change_set;
+use super::volumes::begin_declaring;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
@@ -115,6 +116,9 @@ pub(in crate::state) fn raise_level(
     }
     if !cluster.rules().lists_families() && EntryRules::at(level).lists_families() {
         chunks.begin_families();
+    }
+    if !cluster.rules().protects_volumes() && EntryRules::at(level).protects_volumes() {
+        begin_declaring(namespace);
     }
     cluster.set_level(level, id);
     namespace.set_rules(cluster.rules());

@@ -3,12 +3,17 @@
 use super::confinement::confine_leases_of;
 use super::immutable::check_not_immutable;
 use super::reclaim::drop_if_unused;
+use super::tenants::impose;
 use super::{Tables, nanoseconds};
 use crate::state::answer::{Refusal, refuse};
+use crate::state::chunks::Chunks;
 use crate::state::namespace::{Namespace, Trashed};
+use crate::state::queries::{
+    check_not_mirror_copy, is_live_file, is_staged, is_worth_keeping, restraints_of,
+};
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::mds_api::{FileKind, MAX_TRASH_BATCH, MdsReply, TrashRequest};
-use wire::property::TRASH;
+use wire::property::{AUTO, DEFAULT_TRASH_S, TRASH};
 use wire::{FileId, Status};
 
 /// Entries of the trash that one log entry expires, and the bytes at which it ends sooner.
@@ -38,7 +43,39 @@ impl TrashOp {
     }
 }
 
-/// A name is about to be removed or replaced: keeps its file if that is the last name, and the trash is on there.
+/// What the property `trash` asks for a file.
+enum Setting {
+    Unset,
+    Auto,
+    Seconds(u64),
+}
+
+fn setting_for(namespace: &Namespace, file: FileId) -> Setting {
+    match namespace.property(file, TRASH) {
+        None => Setting::Unset,
+        Some((_, AUTO)) => Setting::Auto,
+        Some((_, seconds)) => Setting::Seconds(seconds.parse().unwrap_or(0)),
+    }
+}
+
+/// Whether the trash keeps anything here that no time was set for. The files of a staging directory are copies, and a
+/// mirror keeps the former contents of its copy in snapshots.
+fn keeps_unasked(namespace: &Namespace, file: FileId) -> bool {
+    namespace.rules().protects_volumes()
+        && !is_staged(namespace, file)
+        && check_not_mirror_copy(namespace, file).is_ok()
+}
+
+fn milliseconds(time_ns: i64) -> u64 {
+    u64::try_from(time_ns / 1_000_000).unwrap_or(0)
+}
+
+fn expiry(removed_ms: u64, kept_s: u64) -> u64 {
+    removed_ms.saturating_add(kept_s.saturating_mul(1000))
+}
+
+/// A name is about to be removed or replaced: keeps its file if that is the last name, and the file is a volume or the trash
+/// is on there.
 pub(in crate::state) fn keep_in_trash(
     namespace: &mut Namespace,
     file: FileId,
@@ -46,9 +83,14 @@ pub(in crate::state) fn keep_in_trash(
     name: &str,
     now_ns: i64,
 ) {
-    let removed_ms = u64::try_from(now_ns / 1_000_000).unwrap_or(0);
-    let kept_s = namespace.property_number(file, TRASH).filter(|seconds| *seconds > 0);
-    let own = kept_s.map(|seconds| removed_ms.saturating_add(seconds.saturating_mul(1000)));
+    let (kept_s, is_unasked) = match setting_for(namespace, file) {
+        Setting::Seconds(seconds) => (seconds, false),
+        Setting::Unset if !is_worth_keeping(namespace, file, || name.into()) => (0, false),
+        Setting::Unset | Setting::Auto if keeps_unasked(namespace, file) => (DEFAULT_TRASH_S, true),
+        Setting::Unset | Setting::Auto => (0, false),
+    };
+    let removed_ms = milliseconds(now_ns);
+    let own = (kept_s > 0).then(|| expiry(removed_ms, kept_s));
     let below = namespace.trash().removed_from(file).map(|record| record.expires_ms.saturating_add(1)).max();
     let Some(expires_ms) = own.max(below) else { return };
     if let Ok(attr) = namespace.attr(file)
@@ -57,7 +99,46 @@ pub(in crate::state) fn keep_in_trash(
         let name = name.to_string();
         let used_bytes = attr.allocated_bytes;
         namespace.put_in_trash(file, Trashed { directory, name, removed_ms, expires_ms, used_bytes });
+        if is_unasked && attr.kind == FileKind::File {
+            namespace.set_outside_quota(file, true);
+        }
     }
+}
+
+/// The seconds for which the trash keeps a file's present contents when they are replaced as a whole.
+pub(in crate::state) fn keeps_contents(namespace: &Namespace, file: FileId) -> Option<u64> {
+    let is_kept = namespace.chunk_count_of(file) > 0
+        && is_live_file(namespace, file)
+        && is_worth_keeping(namespace, file, || namespace.name_of(file))
+        && keeps_unasked(namespace, file);
+    match is_kept.then(|| setting_for(namespace, file))? {
+        Setting::Unset | Setting::Auto => Some(DEFAULT_TRASH_S),
+        Setting::Seconds(seconds) => (seconds > 0).then_some(seconds),
+    }
+}
+
+/// A truncation or a rollback is about to replace all contents of a file: keeps a clone if it is a volume. The clone is
+/// outside the quota whatever is set, or the file could not be written to again.
+///
+/// No writer may go on with the chunks that the file has now, since they become shared.
+pub(super) fn keep_contents(namespace: &mut Namespace, chunks: &mut Chunks, file: FileId, now_ns: i64) {
+    let Some(kept_s) = keeps_contents(namespace, file) else { return };
+    let original = namespace.get(file).expect("it has chunks");
+    let removed_ms = milliseconds(now_ns);
+    let record = Trashed {
+        directory: original.parent,
+        name: namespace.name_of(file),
+        removed_ms,
+        expires_ms: expiry(removed_ms, kept_s),
+        used_bytes: namespace.attr_of(file, original).allocated_bytes,
+    };
+    let clone = namespace.create(original.copy_in(FileId(0)));
+    chunks.share_with_copy(file, clone, namespace.runs_of(clone).expect("its original has chunks"));
+    namespace.copy_space(file, clone);
+    namespace.put_in_trash(clone, record);
+    namespace.set_outside_quota(clone, true);
+    // A tenant must not shed a limit by restoring the clone.
+    impose(namespace, clone, restraints_of(namespace, file));
 }
 
 pub(in crate::state) fn trash_op(
@@ -124,6 +205,7 @@ fn restore_entry(
         return refuse(Status::NotFound, format!("'{name}' is no longer in the trash"));
     }
     tables.namespace.take_from_trash(file);
+    tables.namespace.set_outside_quota(file, false);
     tables.namespace.insert_name(directory, name, file, now);
     tables.namespace.inode_mut(file)?.changed(now);
     // Without a name the file was within reach of all who had it open.

@@ -28,6 +28,7 @@ pub(crate) mod space;
 mod tenants;
 mod trash;
 mod views;
+mod volumes;
 
 pub(crate) use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
 pub(crate) use attachments::{VolumeScope, few_volumes_below};
@@ -94,8 +95,10 @@ pub(crate) use snapshots::{
 };
 pub(super) use tenants::{RATES, Restraints, is_tighter, marker, own_or_saved, restraints_of};
 pub(crate) use tenants::{administrators_property, attribute_against_move};
-pub(crate) use trash::path_in_trash;
+pub(crate) use trash::{may_keep_in_trash, path_in_trash};
 pub(crate) use views::has_view;
 pub(super) use views::shown_in;
+pub(super) use volumes::{DECLARED_FROM, has_qemus_write_lock, is_declared, is_worth_keeping};
+pub(crate) use volumes::{written_volume_copied_after, written_volume_removed_by};
 #[cfg(test)]
 pub(crate) use {chunks::list_chunks, requests::read_dir};

@@ -1,5 +1,6 @@
 //! Whose claims on a file count, and what they keep others from (docs/internals/ownership.md).
 
+use super::volumes::check_not_written;
 use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::{Leases, Standby, Suspension};
 use crate::state::namespace::Namespace;
@@ -63,7 +64,8 @@ pub(in crate::state) fn holder_of(namespace: &Namespace, leases: &Leases, file: 
     writer.map(|lease| lease.client).or(leases.reserved_by(file))
 }
 
-/// Refuses to take the last name of a disk that a daemon keeps for a guest. The file would end with the daemon's lease.
+/// Refuses to take the last name of a disk that a daemon keeps for a guest, or of any volume with a writer. The guest would go
+/// on writing to a file that ends with its lease.
 pub(in crate::state) fn check_not_owned(
     namespace: &Namespace,
     leases: &Leases,
@@ -77,7 +79,7 @@ pub(in crate::state) fn check_not_owned(
             Status::FileBusy,
             format!("'{name}' has a guest on {host}: stop it, or run 'volume detach --force' there"),
         ),
-        _ => Ok(()),
+        _ => check_not_written(namespace, leases, file, name),
     }
 }
 

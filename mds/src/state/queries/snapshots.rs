@@ -189,9 +189,13 @@ fn check_alike(
 ) -> Result<(), Refusal> {
     let inode = namespace.inode(live)?;
     let other_inode = namespace.inode(other)?;
+    // A file gets its former contents back by way of a snapshot of their entry in the trash.
+    let is_entry = namespace.rules().protects_volumes()
+        && other_inode.kind() == FileKind::File
+        && namespace.trash().contains(other);
     match (inode.kind(), other_inode.kind()) {
         _ if snapshots.is_frozen(live) => refuse(Status::ReadOnly, "snapshots are read-only"),
-        _ if !inode.is_named(live) || !other_inode.is_named(other) => {
+        _ if !inode.is_named(live) || !(other_inode.is_named(other) || is_entry) => {
             refuse(Status::NotFound, "it was removed")
         }
         (FileKind::File, FileKind::File) | (FileKind::Directory, FileKind::Directory) => Ok(()),

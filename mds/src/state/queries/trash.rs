@@ -5,6 +5,7 @@ use crate::state::answer::{Refusal, refuse};
 use crate::state::namespace::Trashed;
 use shards::numbers::ByNumber;
 use wire::mds_api::{LOST_DIRECTORY, MdsReply, TrashEntry, TrashPage, TrashRequest, lies_below};
+use wire::property::TRASH;
 use wire::{FileId, ROOT, Status};
 
 /// Entries that one page looks at, and the bytes at which it ends sooner.
@@ -51,6 +52,12 @@ pub(super) fn trash_query(state: &State, request: &TrashRequest) -> Result<MdsRe
         }
     }
     Ok(MdsReply::Trash(Box::new(page)))
+}
+
+/// Whether a removal anywhere could make an entry.
+pub fn may_keep_in_trash(state: &State) -> bool {
+    let namespace = state.namespace();
+    namespace.rules().protects_volumes() || namespace.properties().files_with(TRASH).next().is_some()
 }
 
 /// The path that an entry of the trash was removed from.

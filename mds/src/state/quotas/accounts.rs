@@ -21,6 +21,8 @@ pub(super) struct Accounts {
     are_rearranged: bool,
     /// Grows whenever a directory gets space back.
     releases: u64,
+    /// Grows whenever an account gets a charge of [`ChargeKind::Kept`].
+    kept_additions: u64,
 }
 
 impl Accounts {
@@ -30,6 +32,10 @@ impl Accounts {
 
     pub fn releases(&self) -> u64 {
         self.releases
+    }
+
+    pub fn kept_additions(&self) -> u64 {
+        self.kept_additions
     }
 
     /// `None` unless the directory has a quota.
@@ -96,7 +102,8 @@ impl Accounts {
         assert_eq!(self.open, 0, "accounts are cleared while one is open");
         let had_accounts = !self.accounts.is_empty();
         if had_accounts {
-            *self = Accounts { releases: self.releases + 1, ..Accounts::default() };
+            let (releases, kept_additions) = (self.releases + 1, self.kept_additions);
+            *self = Accounts { releases, kept_additions, ..Accounts::default() };
         }
         had_accounts
     }
@@ -119,8 +126,9 @@ impl Accounts {
         }
         let [old_sums, new_sums] = [old, new].map(|charge| charge.map(Charge::sums).unwrap_or_default());
         self.releases += u64::from(old_sums.all > if has_moved { 0 } else { new_sums.all });
+        self.kept_additions += u64::from(new_sums.kept > 0);
         for (charge, change) in [(old, old_sums.negated()), (new, new_sums)] {
-            if let Some(Charge { directory, .. }) = charge.filter(|_| change.all != 0)
+            if let Some(Charge { directory, .. }) = charge.filter(|_| !change.is_zero())
                 && let Some(account) = self.accounts.get_mut(&directory)
             {
                 account.own.add(change);
@@ -129,7 +137,8 @@ impl Accounts {
         }
         // Charges in the backlog may name a closed account, which moves with its directory too.
         // An account that was empty before this command leaves no wrong total behind.
-        let has_bytes = |account: &Account| account.total.all != 0 || account.changed_in == Some(self.round);
+        let has_bytes =
+            |account: &Account| !account.total.is_zero() || account.changed_in == Some(self.round);
         self.are_rearranged |= has_moved && self.accounts.get(&file).is_some_and(has_bytes);
         has_moved && self.total(file).is_none()
     }
@@ -138,7 +147,8 @@ impl Accounts {
     pub fn settle(&mut self, is_complete: bool, namespace: &Namespace) {
         while is_complete && let Some(directory) = self.closed.pop() {
             if self.total(directory).is_none() {
-                self.are_rearranged |= self.accounts.remove(&directory).is_some_and(|gone| gone.own.all != 0);
+                self.are_rearranged |=
+                    self.accounts.remove(&directory).is_some_and(|gone| !gone.own.is_zero());
             }
         }
         if std::mem::take(&mut self.are_rearranged) {
@@ -189,15 +199,25 @@ pub(super) struct Sums {
     pub all: u64,
     /// Without what only snapshots hold.
     pub live: u64,
+    /// What the trash keeps outside the quota. It is no part of `all`.
+    pub kept: u64,
 }
 
 impl Sums {
+    fn is_zero(self) -> bool {
+        self == Sums::default()
+    }
+
     fn add(&mut self, change: Sums) {
-        *self = Sums { all: self.all.wrapping_add(change.all), live: self.live.wrapping_add(change.live) };
+        *self = Sums {
+            all: self.all.wrapping_add(change.all),
+            live: self.live.wrapping_add(change.live),
+            kept: self.kept.wrapping_add(change.kept),
+        };
     }
 
     fn negated(self) -> Sums {
-        Sums { all: self.all.wrapping_neg(), live: self.live.wrapping_neg() }
+        Sums { all: self.all.wrapping_neg(), live: self.live.wrapping_neg(), kept: self.kept.wrapping_neg() }
     }
 }
 
@@ -205,11 +225,22 @@ impl Sums {
 pub(super) struct Charge {
     pub directory: FileId,
     pub bytes: u64,
-    pub is_live: bool,
+    pub kind: ChargeKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChargeKind {
+    Live,
+    Frozen,
+    Kept,
 }
 
 impl Charge {
     fn sums(self) -> Sums {
-        Sums { all: self.bytes, live: if self.is_live { self.bytes } else { 0 } }
+        match self.kind {
+            ChargeKind::Live => Sums { all: self.bytes, live: self.bytes, kept: 0 },
+            ChargeKind::Frozen => Sums { all: self.bytes, live: 0, kept: 0 },
+            ChargeKind::Kept => Sums { all: 0, live: 0, kept: self.bytes },
+        }
     }
 }

@@ -27,10 +27,11 @@ use crate::state::leases::Leases;
 use crate::state::namespace::{Footprint, Namespace};
 use crate::state::snapshots::Snapshots;
 use crate::state::verify::{Report, require};
-use accounts::{Accounts, Charge, Sums};
+use accounts::{Accounts, Charge, ChargeKind, Sums};
 use shards::mutant::{Mutant, on};
 use snapshots::{SnapshotUsage, holder_of};
 use walk::Walk;
+use wire::mds_api::LeaseMode;
 use wire::property::QUOTA;
 use wire::{ChunkId, FileId};
 
@@ -46,6 +47,8 @@ pub struct Quota {
     pub used_bytes: u64,
     /// The part that is not in snapshots alone.
     pub live_bytes: u64,
+    /// What the trash keeps below the directory outside the quota. It is no part of `used_bytes`.
+    pub kept_bytes: u64,
 }
 
 #[derive(Clone, Default)]
@@ -68,15 +71,28 @@ impl Quotas {
         let above =
             accounts.account_within(file).into_iter().flat_map(|nearest| namespace.counted_upwards(nearest));
         above.filter_map(|directory| {
-            let Sums { all: used_bytes, live: live_bytes } = accounts.total(directory)?;
+            let Sums { all: used_bytes, live: live_bytes, kept: kept_bytes } = accounts.total(directory)?;
             let quota_bytes = namespace.properties().own(directory, QUOTA)?.parse().ok()?;
-            Some(Quota { directory, quota_bytes, used_bytes, live_bytes })
+            Some(Quota { directory, quota_bytes, used_bytes, live_bytes, kept_bytes })
         })
     }
 
     /// Changes whenever a directory with a quota gets space back.
     pub fn releases(&self) -> u64 {
         self.accounts.releases()
+    }
+
+    /// Changes whenever the [`Quota::kept_bytes`] of a directory grow.
+    pub fn kept_additions(&self) -> u64 {
+        self.accounts.kept_additions()
+    }
+
+    /// What a file adds to [`Quota::kept_bytes`].
+    pub fn kept_bytes_of(&self, file: FileId) -> Option<u64> {
+        self.accounts
+            .charge_of(file)
+            .filter(|charge| charge.kind == ChargeKind::Kept)
+            .map(|charge| charge.bytes)
     }
 
     /// A directory has a quota from now on, or none.
@@ -201,7 +217,12 @@ impl Quotas {
                 Some(parent) => accounts.account_within(parent)?,
                 None => accounts.charged_to(file).filter(|directory| accounts.total(*directory).is_some())?,
             };
-            Some(Charge { directory, bytes, is_live: !snapshots.is_frozen(file) })
+            let kind = match snapshots.is_frozen(file) {
+                true => ChargeKind::Frozen,
+                false if is_kept(namespace, file) => ChargeKind::Kept,
+                false => ChargeKind::Live,
+            };
+            Some(Charge { directory, bytes, kind })
         })
     }
 
@@ -212,6 +233,7 @@ impl Quotas {
             true if on(Mutant::SnapshotsAreFree) => None,
             true => snapshots.is_tenants_snapshot(file).then(|| self.snapshots.held_by(file)),
             false if on(Mutant::TrashIsFree) && namespace.trash().contains(file) => None,
+            false if namespace.is_being_reclaimed(file) && namespace.is_outside_quota(file) => None,
             false => Some(Footprint::of(inode).bytes()),
         }
     }
@@ -237,4 +259,11 @@ impl Quotas {
         }
         self.accounts.verify(namespace, report);
     }
+}
+
+/// Whether the trash has a file outside the quota. One that is open for writing counts, or it could grow without bound.
+fn is_kept(namespace: &Namespace, file: FileId) -> bool {
+    namespace.trash().contains(file)
+        && namespace.is_outside_quota(file)
+        && namespace.leases_of_file(file).iter().all(|lease| lease.mode != LeaseMode::Write)
 }

@@ -136,6 +136,7 @@ impl TreeSize {
                 self.walk.descend(file);
             }
             let own = match state.namespace().runs_of(file) {
+                _ if self.tree != Tree::Moved(file) && super::is_kept(state.namespace(), file) => 0,
                 _ if is_moved => {
                     state.quotas().charged_bytes(state.namespace(), state.snapshots(), file).unwrap_or(0)
                 }

@@ -31,7 +31,7 @@ pub(super) fn golden_ops() -> Vec<Op> {
 
 impl Bench {
     /// Does with a tenant's request what the master does. Returns the status of a refusal.
-    fn tenant(&mut self, request: MdsRequest) -> Option<Status> {
+    pub(super) fn tenant(&mut self, request: MdsRequest) -> Option<Status> {
         if let Err(refusal) = check(&request, &self.state) {
             return Some(refusal.status);
         }

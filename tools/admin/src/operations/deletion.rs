@@ -5,7 +5,7 @@
 
 use super::listing::Volume;
 use super::snapshots::{self, Snapshot};
-use super::{remove, resolve, resolve_file, split, volumes};
+use super::{resolve, resolve_file, split, volumes};
 use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result, properties};
 use std::time::Instant;
@@ -147,7 +147,7 @@ impl Deletion {
                 deleted.extend(is_deleted.then(|| Snapshot::new(path, &snapshot)));
             }
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + BUSY_WAIT);
-            match remove(link, path, false) {
+            match volumes::remove(link, &self.volume) {
                 // The schedule had begun one more snapshot.
                 Err(error) if error.status() == Some(Status::Denied) && Instant::now() < deadline => {
                     std::thread::sleep(BUSY_PAUSE);

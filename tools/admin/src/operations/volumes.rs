@@ -1,16 +1,16 @@
 //! Creates, grows and deletes volumes. Creating and growing may be repeated, also after an interruption.
 
 use super::listing::{self, Volume};
-use super::{Created, Metadata, resolve_file, set_xattr, split};
+use super::{Created, Metadata, resolve_file, split};
 use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result};
 use std::time::Instant;
 use wire::ask;
 use wire::mds_api::{
-    AttachmentChange, Export, FileKind, LeaseMode, MIN_VOLUME_BYTES, RecordedVolume, VOLUME_SECTOR_BYTES,
-    VOLUME_XATTR, is_volume, is_volume_size,
+    AttachmentChange, Export, FileKind, LeaseMode, MIN_VOLUME_BYTES, RecordedVolume, TrashEntry,
+    VOLUME_SECTOR_BYTES, is_volume, is_volume_size,
 };
-use wire::{FileId, Status};
+use wire::{FileId, ROOT, Status};
 
 /// It fits into a file with the smallest chunks, and into a number of JavaScript.
 pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
@@ -66,15 +66,21 @@ pub fn create(mds: &mut impl Metadata, path: &str, size_bytes: u64) -> Result<Cr
     if former != 0 && former != size_bytes {
         return Err(Error::ExistsWithOtherSize { path: path.into(), size_bytes: former });
     }
-    if !counts_as_volume(mds, attr.file, path, size_bytes)? {
-        declare(mds, attr.file).map_err(|error| error.about(path))?;
-    }
+    declare(mds, attr.file).map_err(|error| error.about(path))?;
     Ok(Created { value: attr.file, is_new: former == 0 })
 }
 
-/// Makes a file a volume, whatever its name and size.
+/// Makes a file a volume, whatever its name and size, and has the cluster protect it as one. A file that is immutable or
+/// on the read-only side of a mirror stays as it is: nothing can be done to it.
 pub(super) fn declare(mds: &mut impl Metadata, file: FileId) -> Result<()> {
-    set_xattr(mds, file, VOLUME_XATTR, b"1".into())
+    match mds.ask(ask::declare_volume(file)) {
+        Err(error)
+            if matches!(error.status(), Some(Status::Exists | Status::NotPermitted | Status::ReadOnly)) =>
+        {
+            Ok(())
+        }
+        answer => answer,
+    }
 }
 
 /// Applies [`is_volume`], and fetches the file's extended attributes only if they matter.
@@ -138,13 +144,34 @@ fn set_size(
     })
 }
 
-/// Refuses a volume that is attached or open, or has snapshots. Its directory's trash keeps it like any file.
+/// Refuses a volume that is attached or open, or has snapshots. The trash keeps it, unless that is off there.
 pub fn delete(link: &mut MdsLink, path: &str) -> Result<Volume> {
     let volume = unused(link, path)?;
     if volume.snapshots > 0 {
         return Err(Error::HasSnapshots { path: path.into() });
     }
-    super::remove(link, path, false).map(|()| volume)
+    remove(link, &volume).map(|()| volume)
+}
+
+/// Also a file that only looks like a volume goes to the trash this way.
+pub(super) fn remove(link: &mut MdsLink, volume: &Volume) -> Result<()> {
+    match declare(link, FileId(volume.id)) {
+        // A deletion has to work while the disks of the metadata servers are full.
+        Err(error) if error.status() != Some(Status::NoSpace) => Err(error.about(&volume.path)),
+        _ => super::remove(link, &volume.path, false),
+    }
+}
+
+/// The entry of a deleted volume in the trash, if it has one.
+pub fn in_trash(link: &mut MdsLink, volume: &Volume) -> Result<Option<TrashEntry>> {
+    let page = link.ask(ask::ListTrash { root: ROOT, path: String::new(), after: FileId(volume.id - 1) })?;
+    Ok(page.entries.into_iter().find(|entry| entry.file.0 == volume.id))
+}
+
+/// Deletes a deleted volume from the trash, if it is there.
+pub fn erase(link: &mut MdsLink, volume: &Volume) -> Result<()> {
+    let Some(entry) = in_trash(link, volume)? else { return Ok(()) };
+    link.ask(ask::PurgeTrash { files: vec![entry.file] })
 }
 
 /// Refuses what is no volume, or is attached or open.

@@ -33,6 +33,27 @@ impl Parameters for PathQuery {
 }
 
 #[derive(JsonSchema)]
+pub struct DeletionQuery {
+    pub path: ClusterPath,
+    /// Erases the volume at once, so that the trash does not keep it.
+    #[schemars(default)]
+    pub erase: bool,
+}
+
+impl Parameters for DeletionQuery {
+    const NAMES: &[&str] = &["path", "erase"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        let path = query.required("path")?;
+        let erase = query.get("erase").map_or(Ok(false), str::parse);
+        Ok(DeletionQuery {
+            path,
+            erase: erase.map_err(|_| InputError::parameter("erase", "it is true or false"))?,
+        })
+    }
+}
+
+#[derive(JsonSchema)]
 pub struct SubtreeQuery {
     /// The root by default.
     #[schemars(default = "root")]

@@ -7,8 +7,8 @@ use super::replies::{
     AuditPage, Entry, Health, Limits, Quota, Snapshots, Token, Usage, UsageRecordPage, VolumePage,
 };
 use super::requests::{
-    AuditQuery, LIMITS, NamedSnapshot, NewClone, NewDirectory, NewLimits, NewQuota, NewSize, NewVolume,
-    PageQuery, PathQuery, RecordsQuery, SubtreeQuery,
+    AuditQuery, DeletionQuery, LIMITS, NamedSnapshot, NewClone, NewDirectory, NewLimits, NewQuota, NewSize,
+    NewVolume, PageQuery, PathQuery, RecordsQuery, SubtreeQuery,
 };
 use super::route::{JsonOrCsv, NoBody, Route};
 use admin::operations::listing::{self, Volume};
@@ -44,7 +44,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Route::new("DELETE", "/volume", delete_volume)
             .named("volumes", "deleteVolume")
             .summary("Deletes a volume")
-            .note("Refused while it is attached or open, or has snapshots."),
+            .note("Refused while it is attached or open, or has snapshots. The trash keeps it, by default for a day."),
         Route::creation("/clones", create_clone, "A clone of this source exists there.")
             .named("volumes", "createClone")
             .summary("Clones a volume or a snapshot of one"),
@@ -140,9 +140,12 @@ fn resize_volume(call: &mut Call, PathQuery { path }: PathQuery, new: NewSize) -
     Ok(listing::one(&mut call.link, &path)?)
 }
 
-fn delete_volume(call: &mut Call, PathQuery { path }: PathQuery, _: NoBody) -> Reply<Entry> {
+fn delete_volume(call: &mut Call, DeletionQuery { path, erase }: DeletionQuery, _: NoBody) -> Reply<Entry> {
     call.own_file(&path)?;
-    volumes::delete(&mut call.link, &path)?;
+    let volume = volumes::delete(&mut call.link, &path)?;
+    if erase {
+        volumes::erase(&mut call.link, &volume)?;
+    }
     Ok(Entry { path: path.to_string() })
 }
 

@@ -1,6 +1,6 @@
 //! `volume delete`.
 
-use crate::{Context, Outcome, Paths, confirm, is_asking};
+use crate::{Context, Outcome, Paths, confirm, is_asking, tables};
 use admin::mds_link::MdsLink;
 use admin::operations::deletion::Deletion;
 use admin::operations::listing::Volume;
@@ -18,12 +18,15 @@ pub struct Delete {
     /// Also delete its snapshots and its snapshot-schedule, and those snapshots of its directory that hold no other file.
     #[arg(long)]
     with_snapshots: bool,
+    /// Erase it at once. Otherwise the trash keeps it, by default for a day.
+    #[arg(long)]
+    erase: bool,
     /// Do not ask. Without a terminal nothing is asked either.
     #[arg(short = 'y', long)]
     yes: bool,
 }
 
-pub fn delete(context: &Context, Delete { path, with_snapshots, yes, .. }: &Delete) -> Outcome {
+pub fn delete(context: &Context, Delete { path, with_snapshots, erase, yes, .. }: &Delete) -> Outcome {
     let mut link = context.link()?;
     let (volume, deleted) = match with_snapshots {
         true => delete_with_snapshots(&mut link, path, *yes)?,
@@ -33,6 +36,18 @@ pub fn delete(context: &Context, Delete { path, with_snapshots, yes, .. }: &Dele
         0 => format!("{path} was deleted."),
         count => format!("{path} was deleted, with {}.", plural(count, "snapshot")),
     };
+    if *erase {
+        volumes::erase(&mut link, &volume)
+            .map_err(|error| format!("{path} was deleted, but is still in the trash: {error}"))?;
+    }
+    let kept = volumes::in_trash(&mut link, &volume)?;
+    if let Some(entry) = &kept {
+        let until = tables::iso_time(entry.expires_ms);
+        sentence += &format!(
+            " The trash keeps it until {until}, or until its space is needed: 'pstorage trash restore {}' brings it back.",
+            entry.path
+        );
+    }
     let of_directory = deleted.iter().filter(|snapshot| snapshot.path != volume.path).count();
     let left = (volume.directory_snapshots as usize).saturating_sub(of_directory);
     if left > 0 {
@@ -43,8 +58,10 @@ pub fn delete(context: &Context, Delete { path, with_snapshots, yes, .. }: &Dele
         );
         sentence += &format!(" {keep} its data: see 'pstorage snapshot list'.");
     }
-    context
-        .tell(json!({ "path": path, "deleted_snapshots": deleted, "directory_snapshots": left }), &sentence)
+    let trash = kept.map(|entry| json!({ "id": entry.file.0, "expires_ms": entry.expires_ms }));
+    let facts =
+        json!({ "path": path, "deleted_snapshots": deleted, "directory_snapshots": left, "trash": trash });
+    context.tell(facts, &sentence)
 }
 
 fn delete_alone(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<Volume> {

@@ -14,7 +14,7 @@ use shards::input::warn;
 use std::path::Path;
 use wire::FileId;
 use wire::encryption::{KEY_XATTR, KeyRecord};
-use wire::mds_api::{FileKind, LeaseMode, VOLUME_XATTR, is_volume};
+use wire::mds_api::{FileKind, LeaseMode, VOLUME_XATTR};
 
 /// A longer name might not fit into that of its staging directory.
 const MAX_PLAIN_NAME_BYTES: usize = 200;
@@ -173,9 +173,7 @@ impl Import<'_> {
             let own = KeyRecord { salt: Some(shards::host::random_bytes()), ..key };
             site.set_xattr(file, KEY_XATTR.into(), own.encode())?;
         }
-        if !is_volume(self.name, size_bytes, |_| false) {
-            site.set_xattr(file, VOLUME_XATTR.into(), b"1".into())?;
-        }
+        site.set_xattr(file, VOLUME_XATTR.into(), b"1".into())?;
         Ok(file)
     }
 }

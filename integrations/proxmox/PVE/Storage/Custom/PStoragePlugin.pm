@@ -324,10 +324,28 @@ sub clone_image {
     return $clone;
 }
 
+# Has the trash keep a volume that is about to be removed. It keeps an image that QEMU has written to by itself.
+sub keep_in_trash {
+    my ($class, $scfg, $volname) = @_;
+    my $path = $class->filesystem_path($scfg, $volname);
+    my $size = (stat($path))[7] // return;
+    if (-d $path) {
+        return if exists pstorage($scfg, 'get-attr', '--', $path)->{trash};
+
+        # A cluster that is being upgraded may not know this value.
+        eval { pstorage($scfg, 'set-attr', '--', $path, 'trash=auto') } or $@ =~ /trash:[ ]/x or die "$@\n";
+    }
+    elsif ($size >= 2**20 && $size % 1024 == 0) {
+        pstorage($scfg, 'volume', 'create', '--', $path, $size / 1024 . 'K');
+    }
+    return;
+}
+
 # The cluster refuses to remove a file that has snapshots.
 sub free_image {
     my ($class, $storeid, $scfg, $volname, @rest) = @_;
     if (($class->parse_volname($volname))[0] eq 'images') {
+        $class->keep_in_trash($scfg, $volname);
         $class->change_snapshot($scfg, $volname, $_, 'delete', '-y') for sort keys %{ $class->cluster_snapshots($scfg, $volname) };
     }
     return $class->SUPER::free_image($storeid, $scfg, $volname, @rest);

@@ -1,0 +1,238 @@
+//! Which files are protected as volumes, and what the trash keeps of them.
+
+use super::frozen::{DONE, ME};
+use super::*;
+use crate::master::files::kept_volumes::QuotaExpiry;
+use crate::master::files::tenants::check;
+use wire::ask::{self, Request};
+use wire::mds_api::{Holding, LockKind, RangeLock, Restored};
+use wire::property::{IOPS_LIMIT, QUOTA, TRASH};
+
+const MIB: u64 = 1 << 20;
+const DAY_MS: u64 = 86_400_000;
+
+impl Bench {
+    fn declare(&mut self, path: &str) {
+        let (_, op) = Op::from_request(&ask::declare_volume(self.at(path)).into_message()).unwrap();
+        assert_eq!(self.ask(ME, op), DONE);
+    }
+
+    fn put_volume(&mut self, path: &str, size: u64) -> FileId {
+        self.put_file(path, size);
+        self.declare(path);
+        self.at(path)
+    }
+
+    fn truncate(&mut self, path: &str) {
+        let file = self.at(path);
+        let lease = opened(self.open(ME, file, LeaseMode::Write));
+        self.ask(ME, Op::SetAttr { file, change: AttrChange { size_bytes: Some(0), ..Default::default() } });
+        self.release(ME, file, lease, None);
+    }
+
+    /// Gives a file a new chunk at each of these indexes, and ends it behind the last.
+    fn extend_by(&mut self, path: &str, indexes: std::ops::Range<u32>) {
+        let file = self.at(path);
+        let lease = opened(self.open(ME, file, LeaseMode::Write));
+        let placements = indexes.clone().map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
+        self.ask(
+            ME,
+            Op::Allocate { file, lease, first: indexes.start, count: indexes.len() as u32, placements },
+        );
+        let chunk_bytes = u64::from(self.state.attr(file).unwrap().chunk_bytes);
+        self.release(ME, file, lease, Some(u64::from(indexes.end) * chunk_bytes));
+    }
+
+    fn lock(&mut self, file: FileId, first: u64, last: u64, kind: LockKind) {
+        let holding = Holding::Locks(vec![RangeLock { first, last, kind, owner: 1, handle: 1, pid: 1 }]);
+        assert_eq!(self.ask(ME, Op::Locks(Box::new(LockOp::Set { file, holding }))), DONE);
+    }
+
+    fn entries(&self) -> Vec<FileId> {
+        self.state.namespace().trash().after(FileId(0)).map(|(file, _)| *file).collect()
+    }
+
+    fn entry_paths(&self) -> Vec<String> {
+        self.entries().into_iter().map(|file| queries::path_in_trash(&self.state, file).unwrap()).collect()
+    }
+
+    fn chunk_ids(&self, file: FileId) -> Vec<ChunkId> {
+        self.state.namespace().chunk_ids_of(file).collect()
+    }
+}
+
+#[test]
+fn only_volumes_are_kept_unasked_and_only_from_level_10_on() {
+    for level in [FeatureLevel::L9, FeatureLevel::L10] {
+        let mut b = Bench::at_level(level);
+        for directory in ["/d", "/off", "/auto"] {
+            b.make_directory(directory);
+        }
+        b.set_at("/off", TRASH, "0");
+        b.set_at("/auto", TRASH, "auto");
+        for path in ["/d/removed", "/d/truncated", "/d/replaced", "/off/removed", "/off/truncated"] {
+            b.put_volume(path, MIB);
+        }
+        for path in ["/d/plain.raw", "/d/new", "/auto/plain"] {
+            b.put_file(path, MIB);
+        }
+        b.move_path("/d/new", "/d/replaced");
+        ["/d/truncated", "/off/truncated", "/d/plain.raw"].into_iter().for_each(|path| b.truncate(path));
+        for path in
+            ["/d/removed", "/d/truncated", "/d/replaced", "/d/plain.raw", "/d", "/off/removed", "/auto/plain"]
+        {
+            b.remove_path(path);
+        }
+        let kept = ["/d", "/d/removed", "/d/replaced", "/auto/plain", "/d/truncated"];
+        assert_eq!(b.entry_paths(), kept[..if level == FeatureLevel::L9 { 0 } else { 5 }]);
+
+        b.state = restored(&b.state);
+        assert!(!b.state.namespace().trash().has_expired(DAY_MS));
+        b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Expire { until_ms: DAY_MS + 10 })));
+        assert_eq!((b.entries(), b.state.chunks().count()), (vec![], 0));
+    }
+}
+
+#[test]
+fn a_file_from_before_the_upgrade_is_kept_if_it_looks_like_a_volume() {
+    let mut b = Bench::at_level(FeatureLevel::L9);
+    for (path, size) in [("/old", MIB), ("/odd", MIB + 1), ("/old.iso", MIB)] {
+        b.put_file(path, size);
+    }
+    raise_level(&mut b.state, FeatureLevel::L10);
+    b.put_file("/new", MIB);
+    for path in ["/old", "/odd", "/old.iso", "/new"] {
+        b.remove_path(path);
+    }
+    assert_eq!(b.entry_paths(), ["/old"]);
+}
+
+#[test]
+fn only_qemus_write_lock_declares_a_volume_and_its_writer_keeps_it_in_place() {
+    use LockKind::{Exclusive, Shared};
+    for (level, (first, last, kind), is_volume) in [
+        (FeatureLevel::L10, (100, 101, Shared), true),
+        (FeatureLevel::L10, (100, 100, Shared), false),
+        (FeatureLevel::L10, (100, 101, Exclusive), false),
+        (FeatureLevel::L10, (0, 4095, Shared), false),
+        (FeatureLevel::L9, (100, 101, Shared), false),
+    ] {
+        let mut b = Bench::at_level(level);
+        b.put_file("/other", 1);
+        let (file, lease) = b.begin_file("/disk");
+        b.lock(file, first, last, kind);
+        b.ask(ME, Op::Locks(Box::new(LockOp::Drop { file })));
+        let removal = b.remove_path("/disk");
+        if !is_volume {
+            assert!(matches!(removal, Reply::Wire(MdsReply::Removed(_))), "{removal:?}");
+            continue;
+        }
+        assert_eq!([status(&removal), status(&b.move_path("/other", "/disk"))], [Status::FileBusy; 2]);
+        b.move_path("/disk", "/renamed");
+        b.release(ME, file, lease, Some(MIB));
+        b.remove_path("/renamed");
+        assert_eq!(b.entries(), [file]);
+    }
+}
+
+#[test]
+fn a_tenant_is_not_told_to_copy_a_volume_that_has_a_writer() {
+    let mut b = Bench::new();
+    for directory in ["/slow", "/slow/vm", "/fast"] {
+        b.make_directory(directory);
+    }
+    b.set_at("/slow", IOPS_LIMIT, "5");
+    let (file, lease) = b.begin_file("/slow/vm/disk");
+    let verdicts = |b: &Bench| {
+        ["/slow/vm", "/slow/vm/disk"].map(|path| {
+            let (from_parent, name) = b.parent_of(path);
+            let (from_name, to_parent, to_name) = (name.into(), b.at("/fast"), name.into());
+            let (client, no_replace, exchange) = (ME, false, false);
+            let rename = MdsRequest::Rename {
+                client,
+                from_parent,
+                from_name,
+                to_parent,
+                to_name,
+                no_replace,
+                exchange,
+            };
+            let verdict = check(&rename, &b.state);
+            let instead = queries::written_volume_copied_after(&b.state, &rename, &verdict);
+            instead.map_or(verdict.unwrap_err(), |(_, refusal)| refusal).status
+        })
+    };
+    assert_eq!(verdicts(&b), [Status::CrossDevice; 2]);
+    b.declare("/slow/vm/disk");
+    assert_eq!(verdicts(&b), [Status::FileBusy; 2]);
+    b.release(ME, file, lease, Some(MIB));
+    assert_eq!(verdicts(&b), [Status::CrossDevice; 2]);
+}
+
+#[test]
+fn a_large_volume_is_kept_once_and_whole_when_it_is_rolled_back_or_truncated() {
+    let mut b = Bench::new();
+    b.make_directory("/d");
+    let file = b.put_volume("/d/disk", MIB);
+    b.put_volume("/d/unchanged", MIB);
+    b.take("/d", "s");
+    b.extend_by("/d/disk", 1..9000);
+    let chunks = b.chunk_ids(file);
+    b.begin_rollback("/d", "/d@s");
+    assert!(b.finish_steps() > 1);
+    assert_eq!((b.entry_paths(), b.chunk_ids(file).len()), (vec!["/d/disk".into()], 1));
+    assert_eq!(b.chunk_ids(b.entries()[0]), chunks);
+
+    b.extend_by("/d/disk", 1..9000);
+    let chunks = b.chunk_ids(file);
+    assert!(queries::truncation_step(&b.state, file, 1).is_some());
+    assert_eq!(queries::truncation_step(&b.state, file, 0), None, "a step would delete chunks");
+    b.truncate("/d/disk");
+    assert_eq!((b.chunk_ids(b.entries()[1]), b.chunk_ids(file)), (chunks, vec![]));
+
+    b.set_at("/", QUOTA, "4096");
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(b.entries()))));
+    assert_eq!(b.used("/"), MIB / 4096, "what is being deleted does not return to the quota");
+    b.finish_steps();
+    assert_eq!((b.state.verify(), b.state.chunks().count()), (vec![], 2));
+}
+
+#[test]
+fn kept_volumes_use_no_quota_but_are_bounded_by_it_and_must_fit_to_return() {
+    let mut b = Bench::new();
+    b.make_directory("/t");
+    b.make_directory("/t/vm");
+    b.set_at("/t", QUOTA, &(2 * MIB).to_string());
+    let mut expiry = QuotaExpiry::default();
+    let mut files = Vec::new();
+    for displaced in [0, 0, 0, 1, 2] {
+        files.push(b.put_volume("/t/vm/disk", MIB));
+        b.remove_path("/t/vm/disk");
+        assert_eq!((b.used("/t"), expiry.search(&b.state)), (0, files[..displaced].to_vec()));
+    }
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(files.drain(..2).collect()))));
+    assert_eq!(QuotaExpiry::default().search(&b.state), []);
+
+    assert_eq!(status(&b.open(ME, files[0], LeaseMode::Write)), Status::NotFound);
+    opened(b.open(ME, files[0], LeaseMode::Read));
+    let lease = opened(b.open(ME, files[0], LeaseMode::Write));
+    assert_eq!(b.used("/t"), MIB / 4096, "an entry that can grow counts");
+    b.release(ME, files[0], lease, None);
+
+    let mut restore = |files: &[FileId]| {
+        let entry = |&file: &FileId| Restored { file, directory: b.at("/t/vm"), name: file.to_string() };
+        let entries = files.iter().map(entry).collect();
+        b.tenant(ask::RestoreFromTrash { entries }.into_message())
+    };
+    assert_eq!([restore(&files), restore(&files[1..])], [Some(Status::QuotaExceeded), None]);
+    assert_eq!(b.used("/t"), 2 * MIB / 4096);
+}
+
+#[test]
+fn former_contents_have_the_limits_of_their_volume() {
+    let mut b = Bench::new();
+    b.put_volume("/disk", MIB);
+    b.set_at("/disk", IOPS_LIMIT, "5");
+    b.truncate("/disk");
+    assert_eq!(b.state.namespace().property_number(b.entries()[0], IOPS_LIMIT), Some(5));
+}
