@@ -295,7 +295,20 @@ fn other_files_are_not_kept_and_a_volume_can_be_erased() {
 #[test]
 fn kept_volumes_give_way_to_a_quota_and_to_a_full_cluster() {
     let c = Cluster::new("undo-space");
-    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "256M"]);
+    c.up_with(&[
+        "--mds",
+        "1",
+        "--cs",
+        "1",
+        "--shards",
+        "1",
+        "--replicas",
+        "1",
+        "--capacity",
+        "256M",
+        "--journal-size",
+        "4M",
+    ]);
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     shell(&c, "mkdir mnt/t && p set-attr /t quota=2M").ok();
     let fill_and_delete = |path: &str, mib: usize, seed| {

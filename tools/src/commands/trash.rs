@@ -261,7 +261,7 @@ fn replace(context: &Context, link: &mut MdsLink, path: &str, id: Option<FileId>
     };
     let rolled_back = snapshots::rollback(link, file, &snapshot.name);
     let deleted = snapshots::delete_listed(link, file, &snapshot);
-    rolled_back.and(deleted).map_err(|error| error.about(path))?;
+    rolled_back.and(deleted).map_err(|error| format!("{path}: {error}"))?;
     match link.ask(ask::PurgeTrash { files: vec![entry.file] }) {
         // The replaced contents may have displaced the entry, and then a tenant no longer sees it.
         Err(error) if error.status().is_none() => return Err(error.into()),

@@ -23,7 +23,7 @@ impl Bench {
         self.at(path)
     }
 
-    fn truncate(&mut self, path: &str) {
+    fn empty(&mut self, path: &str) {
         let file = self.at(path);
         let lease = opened(self.open(ME, file, LeaseMode::Write));
         self.ask(ME, Op::SetAttr { file, change: AttrChange { size_bytes: Some(0), ..Default::default() } });
@@ -56,7 +56,7 @@ impl Bench {
         self.entries().into_iter().map(|file| queries::path_in_trash(&self.state, file).unwrap()).collect()
     }
 
-    fn chunk_ids(&self, file: FileId) -> Vec<ChunkId> {
+    fn ids_of_chunks(&self, file: FileId) -> Vec<ChunkId> {
         self.state.namespace().chunk_ids_of(file).collect()
     }
 }
@@ -77,7 +77,7 @@ fn only_volumes_are_kept_unasked_and_only_from_level_10_on() {
             b.put_file(path, MIB);
         }
         b.move_path("/d/new", "/d/replaced");
-        ["/d/truncated", "/off/truncated", "/d/plain.raw"].into_iter().for_each(|path| b.truncate(path));
+        ["/d/truncated", "/off/truncated", "/d/plain.raw"].into_iter().for_each(|path| b.empty(path));
         for path in
             ["/d/removed", "/d/truncated", "/d/replaced", "/d/plain.raw", "/d", "/off/removed", "/auto/plain"]
         {
@@ -177,18 +177,18 @@ fn a_large_volume_is_kept_once_and_whole_when_it_is_rolled_back_or_truncated() {
     b.put_volume("/d/unchanged", MIB);
     b.take("/d", "s");
     b.extend_by("/d/disk", 1..9000);
-    let chunks = b.chunk_ids(file);
+    let chunks = b.ids_of_chunks(file);
     b.begin_rollback("/d", "/d@s");
     assert!(b.finish_steps() > 1);
-    assert_eq!((b.entry_paths(), b.chunk_ids(file).len()), (vec!["/d/disk".into()], 1));
-    assert_eq!(b.chunk_ids(b.entries()[0]), chunks);
+    assert_eq!((b.entry_paths(), b.ids_of_chunks(file).len()), (vec!["/d/disk".into()], 1));
+    assert_eq!(b.ids_of_chunks(b.entries()[0]), chunks);
 
     b.extend_by("/d/disk", 1..9000);
-    let chunks = b.chunk_ids(file);
+    let chunks = b.ids_of_chunks(file);
     assert!(queries::truncation_step(&b.state, file, 1).is_some());
     assert_eq!(queries::truncation_step(&b.state, file, 0), None, "a step would delete chunks");
-    b.truncate("/d/disk");
-    assert_eq!((b.chunk_ids(b.entries()[1]), b.chunk_ids(file)), (chunks, vec![]));
+    b.empty("/d/disk");
+    assert_eq!((b.ids_of_chunks(b.entries()[1]), b.ids_of_chunks(file)), (chunks, vec![]));
 
     b.set_at("/", QUOTA, "4096");
     b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(b.entries()))));
@@ -233,6 +233,6 @@ fn former_contents_have_the_limits_of_their_volume() {
     let mut b = Bench::new();
     b.put_volume("/disk", MIB);
     b.set_at("/disk", IOPS_LIMIT, "5");
-    b.truncate("/disk");
+    b.empty("/disk");
     assert_eq!(b.state.namespace().property_number(b.entries()[0], IOPS_LIMIT), Some(5));
 }

@@ -32,8 +32,8 @@ pub enum Snapshot {
     ///
     /// Examples: pstorage -c pcs1 snapshot list /vms/web1; pstorage -c pcs1 snapshot list -R /vms --match 'before-*'
     List(list::List),
-    /// Returns a file or directory to a snapshot. The trash keeps the volumes that this replaces; all snapshots stay. Refused while a
-    /// file in it is open for writing.
+    /// Returns a file or directory to a snapshot. The trash keeps the volumes that this replaces; all snapshots stay.
+    /// Refused while a file in it is open for writing.
     ///
     /// Example: pstorage -c pcs1 snapshot rollback /vms/web1 before-upgrade
     Rollback(Existing),
