@@ -3,6 +3,7 @@
 use super::Tables;
 use super::coding::lose_fragments;
 use super::sets::change_set;
+use super::volumes::begin_declaring;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
@@ -148,6 +149,9 @@ pub(in crate::state) fn raise_level(
     if !is_new && !before.counts_domains() && rules.counts_domains() {
         cluster.leave_off(config::STRICT_DOMAINS);
         effects.push(Effect::StrictDomainsOffered);
+    }
+    if !cluster.rules().protects_volumes() && EntryRules::at(level).protects_volumes() {
+        begin_declaring(namespace);
     }
     cluster.set_level(level, id);
     namespace.set_rules(cluster.rules());
