@@ -1,7 +1,8 @@
 //! A chunk server's copy of the metadata archive (docs/internals/archive.md): the files `shard-000/archive-N`.
 //!
 //! A file has two head blocks, which are written in turn, and then the generation's bytes. A head block is [`MAGIC`], the
-//! CRC-32 of all that follows, the length of the last part (u32), a sequence number (u64), and rkyv of [`GenerationHead`].
+//! CRC-32 of all that follows, the length of the rkyv part (u32), a sequence number (u64), and rkyv of [`GenerationHead`].
+//! The head's [`LogHash`] follows, or zeros.
 //!
 //! Invariants:
 //! - a head is written when all that it covers is durable, and never over the newest one;
@@ -13,7 +14,9 @@ use shards::fields::{u32_at, u64_at};
 use shards::{BLOCK_BYTES, Buf, BufMut, ConnId, Durability, FileHandle, Io, OpId, OpenHow};
 use std::collections::VecDeque;
 use std::io;
-use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, MAX_TRANSFER_BYTES, SLOTS, SlotContents};
+use wire::archive::{
+    ArchiveCommand, ArchiveReply, GenerationHead, LogHash, MAX_TRANSFER_BYTES, SLOTS, SlotContents,
+};
 use wire::recovery::CsMembership;
 use wire::{Status, decode, encode};
 
@@ -36,6 +39,11 @@ fn encode_head(sequence: u64, head: &GenerationHead) -> Buf {
     block[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
     block[16..24].copy_from_slice(&sequence.to_le_bytes());
     block[FIELDS_BYTES..][..body.len()].copy_from_slice(&body);
+    if let Some(LogHash { hash, tag }) = head.log_hash {
+        let behind = &mut block[FIELDS_BYTES + body.len()..];
+        behind[..8].copy_from_slice(&hash.to_le_bytes());
+        behind[8..][..tag.len()].copy_from_slice(&tag);
+    }
     let crc = wire::crc(&block[12..]);
     block[8..12].copy_from_slice(&crc.to_le_bytes());
     block.freeze()
@@ -47,8 +55,11 @@ pub fn newest_head(heads: &[u8]) -> Option<(u64, GenerationHead)> {
         if !block.starts_with(&MAGIC) || u32_at(block, 8) != wire::crc(&block[12..]) {
             return None;
         }
-        let body = block[FIELDS_BYTES..].get(..u32_at(block, 12) as usize)?;
-        Some((u64_at(block, 16), decode!(GenerationHead, body).ok()?))
+        let (body, behind) = block[FIELDS_BYTES..].split_at_checked(u32_at(block, 12) as usize)?;
+        let (hash, behind) = behind.split_first_chunk()?;
+        let (hash, tag) = (u64::from_le_bytes(*hash), *behind.first_chunk()?);
+        let log_hash = (tag != [0; 16]).then_some(LogHash { hash, tag });
+        Some((u64_at(block, 16), GenerationHead { log_hash, ..decode!(GenerationHead, body).ok()? }))
     };
     heads.chunks_exact(BLOCK_BYTES).take(2).filter_map(decode_head).max_by_key(|(sequence, _)| *sequence)
 }
@@ -117,7 +128,7 @@ impl ArchiveFiles {
     ) {
         self.queue.retain(|(from, _)| *from == conn);
         match self.open(io) {
-            Ok(()) if self.queue.len() < MAX_QUEUED => self.queue.push_back((conn, command)),
+            Ok(()) if self.queue.len() < MAX_QUEUED => self.queue.push_back((conn, command.unpacked())),
             Ok(()) => self.replies.push((conn, refusal("too many commands at once"))),
             Err(error) => self.replies.push((conn, failure(&error))),
         }
@@ -175,7 +186,7 @@ impl ArchiveFiles {
 
     fn list(&mut self, conn: ConnId, membership: Option<CsMembership>) {
         let slots = self.slots.iter().map(|slot| slot.contents).collect();
-        self.replies.push((conn, ArchiveReply::Slots { slots, membership }));
+        self.replies.push((conn, ArchiveReply::of_slots(slots, membership)));
     }
 
     /// Begins commands until one needs the disk.
@@ -245,7 +256,9 @@ impl ArchiveFiles {
                 io.punch(slot.file, 0, HEADS_BYTES as u64, ARCHIVE_OP);
                 Some(Step::Punch(number.into(), Cleared::Heads))
             }
-            ArchiveCommand::List | ArchiveCommand::ListWithMembership => None,
+            ArchiveCommand::List
+            | ArchiveCommand::ListWithMembership
+            | ArchiveCommand::WriteHashed { .. } => None,
         }
     }
 }
@@ -282,13 +295,14 @@ mod tests {
             last_index: 8,
             last_term: 9,
             bytes: blocks * BLOCK_BYTES as u64,
+            log_hash: Some(LogHash { hash: blocks, tag: [11; 16] }),
         }
     }
 
     /// Writes this block of slot 1, filled with its number plus one.
     fn append(block: u64) -> ArchiveCommand {
         let (offset, bytes) = (block * BLOCK_BYTES as u64, vec![block as u8 + 1; BLOCK_BYTES]);
-        ArchiveCommand::Write { slot: 1, offset, bytes, head: Some(head(block + 1)) }
+        ArchiveCommand::Write { slot: 1, offset, bytes, head: Some(head(block + 1)) }.packed()
     }
 
     fn run(files: &mut ArchiveFiles, io: &mut TestIo, command: ArchiveCommand) -> ArchiveReply {
@@ -300,10 +314,7 @@ mod tests {
     }
 
     fn contents(files: &mut ArchiveFiles, io: &mut TestIo) -> SlotContents {
-        let ArchiveReply::Slots { slots, .. } = run(files, io, ArchiveCommand::List) else {
-            panic!("no list")
-        };
-        slots[1]
+        run(files, io, ArchiveCommand::List).slots().expect("a list")[1]
     }
 
     fn is_intact(files: &mut ArchiveFiles, io: &mut TestIo, head: &GenerationHead) -> bool {
@@ -383,7 +394,8 @@ mod tests {
 
     #[test]
     fn a_head_has_these_bytes_and_any_damage_is_found() {
-        let block = encode_head(10, &head(1));
+        let unhashed = GenerationHead { log_hash: None, ..head(1) };
+        let block = encode_head(10, &unhashed);
         let golden = [
             "50534152434856313bbcc995800000000a00000000000000",
             &"01".repeat(16),
@@ -393,6 +405,12 @@ mod tests {
             "050000000000000006000000000000000700000000000000080000000000000009000000000000000010000000000000",
         ];
         assert_eq!(shards::text::hex(&block[..FIELDS_BYTES + 128]), golden.concat());
+        assert_eq!(newest_head(&block), Some((10, unhashed)));
+        let block = encode_head(10, &head(1));
+        assert_eq!(
+            shards::text::hex(&block[FIELDS_BYTES + 128..][..24]),
+            format!("0100000000000000{}", "0b".repeat(16))
+        );
         assert_eq!(newest_head(&block), Some((10, head(1))));
         for at in 0..BLOCK_BYTES {
             let mut damaged = block.to_vec();

@@ -33,12 +33,24 @@ pub struct GenerationHead {
     pub last_term: u64,
     /// The length of the generation.
     pub bytes: u64,
+    /// Encoded beside the head, in [`ArchiveCommand::WriteHashed`] and [`ArchiveReply::HashedSlots`]. `None` below feature
+    /// level 10.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub log_hash: Option<LogHash>,
+}
+
+/// Identifies the log up to the last entry of a generation. Terms and indexes don't: an old copy uses them again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct LogHash {
+    pub hash: u64,
+    /// Authenticates the hash and the last entry, so that a holder can't stop a master with a head that it has made up.
+    pub tag: [u8; 16],
 }
 
 impl GenerationHead {
-    /// Of two generations of one cluster, the greater one has the later metadata, or else the later snapshot.
+    /// Of two generations of one cluster, the greater one has the longer log, or else the later snapshot.
     pub fn compare_age(&self, other: &GenerationHead) -> Ordering {
-        let position = |head: &GenerationHead| (head.last_term, head.last_index, head.snapshot_index);
+        let position = |head: &GenerationHead| (head.last_index, head.snapshot_index);
         // The counter in an identity begins at random and may wrap, so the histories can't be compared as numbers.
         let histories = self
             .history
@@ -71,6 +83,34 @@ pub enum ArchiveCommand {
         offset: u64,
         length: u32,
     },
+    /// The encoding of a Write whose head has a hash.
+    WriteHashed {
+        slot: u8,
+        offset: u64,
+        bytes: Vec<u8>,
+        head: Box<(GenerationHead, LogHash)>,
+    },
+}
+
+impl ArchiveCommand {
+    /// The form in which it is sent.
+    pub fn packed(self) -> ArchiveCommand {
+        match self {
+            Self::Write {
+                slot,
+                offset,
+                bytes,
+                head: Some(head @ GenerationHead { log_hash: Some(hash), .. }),
+            } => Self::WriteHashed { slot, offset, bytes, head: Box::new((head, hash)) },
+            other => other,
+        }
+    }
+
+    /// Undoes [`ArchiveCommand::packed`].
+    pub fn unpacked(self) -> ArchiveCommand {
+        let Self::WriteHashed { slot, offset, bytes, head } = self else { return self };
+        Self::Write { slot, offset, bytes, head: Some(GenerationHead { log_hash: Some(head.1), ..head.0 }) }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -85,6 +125,40 @@ pub enum ArchiveReply {
         status: Status,
         detail: String,
     },
+    /// The encoding of Slots if a head has a hash.
+    HashedSlots {
+        slots: Vec<(SlotContents, Option<LogHash>)>,
+        membership: Option<CsMembership>,
+    },
+}
+
+impl ArchiveReply {
+    /// [`ArchiveReply::Slots`], in the form in which it is sent.
+    pub fn of_slots(slots: Vec<SlotContents>, membership: Option<CsMembership>) -> ArchiveReply {
+        let hash = |slot: &SlotContents| slot.head()?.log_hash;
+        match slots.iter().find_map(hash) {
+            Some(_) => Self::HashedSlots {
+                slots: slots.iter().map(|slot| (*slot, hash(slot))).collect(),
+                membership,
+            },
+            None => Self::Slots { slots, membership },
+        }
+    }
+
+    /// The slots with their hashes, if it lists them.
+    pub fn slots(&self) -> Option<[SlotContents; SLOTS]> {
+        let join = |&(slot, log_hash): &(SlotContents, Option<LogHash>)| match slot {
+            SlotContents::Complete(head) => SlotContents::Complete(GenerationHead { log_hash, ..head }),
+            other => other,
+        };
+        match self {
+            Self::Slots { slots, .. } => slots.as_slice().try_into().ok(),
+            Self::HashedSlots { slots, .. } => {
+                Some(<&[_; SLOTS]>::try_from(slots.as_slice()).ok()?.each_ref().map(join))
+            }
+            Self::Data(_) | Self::Failed { .. } => None,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]

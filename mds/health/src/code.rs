@@ -49,6 +49,8 @@ codes! {
         "free some space in the directories of the metadata servers";
     MetadataOutdated "METADATA_OUTDATED" Error
         "stop the metadata servers, and start those with the newest state; if it is lost, see recover-mds";
+    MetadataUnchecked "METADATA_UNCHECKED" Error
+        "start the chunk servers; if they are lost for good, go on with 'set-config mds.archive.copies=0'";
     RecoveryWaiting "RECOVERY_WAITING" Error
         "start the chunk servers that 'pstorage recovery' names as missing; remove one (rm-cs -f) only if it is lost";
     MdsPathBroken "MDS_PATH_BROKEN" Warning

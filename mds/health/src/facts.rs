@@ -32,6 +32,8 @@ pub struct Facts {
     pub refuses_metadata: bool,
     /// Chunk servers hold chunks that are newer than the metadata.
     pub is_old_copy: bool,
+    /// Why the master has not compared its log with the archive, and so serves nobody.
+    pub unchecked_log: Option<String>,
     /// The first can't reach the second, though the master reaches both.
     pub mds_paths: Vec<(MdsId, MdsId)>,
     pub cs_paths: Vec<crate::BadLink>,

@@ -78,7 +78,10 @@ impl Situation<'_> {
     }
 
     fn data(&self) -> String {
-        if self.has(Code::HealthUnknown) || self.has(Code::RecoveryWaiting) {
+        if self.has(Code::HealthUnknown)
+            || self.has(Code::RecoveryWaiting)
+            || self.has(Code::MetadataUnchecked)
+        {
             return "the state of the data is not known yet".into();
         }
         let chunks = &self.stat.chunks;
@@ -153,6 +156,7 @@ impl Situation<'_> {
             || self.has(Code::SiteDown)
             || self.has(Code::HealthUnknown)
             || self.has(Code::RecoveryWaiting)
+            || self.has(Code::MetadataUnchecked)
         {
             return remedy;
         }

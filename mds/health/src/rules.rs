@@ -150,6 +150,9 @@ impl Rules<'_> {
             let cause = "the metadata is older than the data: no chunk is allocated, repaired or deleted";
             self.raise(Code::MetadataOutdated, cause);
         }
+        if let Some(cause) = &facts.unchecked_log {
+            self.raise(Code::MetadataUnchecked, cause);
+        }
         if facts.recovery_waits {
             self.raise(
                 Code::RecoveryWaiting,

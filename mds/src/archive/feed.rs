@@ -1,6 +1,7 @@
 //! The master's end of one generation on one holder: it turns the state and the log into writes.
 
 use super::format::Segment;
+use super::hashes::LogHashes;
 use super::keys::{Key, Recipients};
 use crate::raft::EntryType;
 use crate::raft::log::RaftStore;
@@ -9,7 +10,8 @@ use crate::state::State;
 use shards::mutant::{Mutant, on};
 use shards::{Buf, Io};
 use std::collections::BTreeSet;
-use wire::archive::{ArchiveCommand, GenerationHead, MAX_TRANSFER_BYTES};
+use wire::archive::{ArchiveCommand, GenerationHead, LogHash, MAX_TRANSFER_BYTES};
+use wire::level::Feature;
 use wire::{ClusterId, MdsId};
 
 /// A segment takes so much of the snapshot, and of the log. Sealing it keeps the master for a few ms.
@@ -21,12 +23,52 @@ const LOG_BYTES: usize = 448 << 10;
 pub struct Source<'a> {
     pub state: &'a State,
     pub log: &'a RaftStore,
+    pub hashes: &'a LogHashes,
     /// Metadata servers that were removed from the cluster.
     pub removed: &'a BTreeSet<MdsId>,
     pub history: ClusterId,
 }
 
+/// What a head says about the master's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Comparison {
+    /// It is of another history.
+    Unrelated,
+    /// The log has all its entries.
+    Contained,
+    /// The log ends earlier.
+    Ahead,
+    /// The log has other entries.
+    Branched,
+    /// It is ahead or has branched, but no key of the state has authenticated it: it is forged, or its key is newer.
+    Unproven,
+}
+
 impl Source<'_> {
+    /// Ahead and Branched show an outdated log only if no other master has been elected meanwhile.
+    pub fn compare(&self, head: &GenerationHead) -> Comparison {
+        let has_other_term = self.log.term_of(head.last_index).is_some_and(|term| term != head.last_term);
+        let claim = match () {
+            () if head.history != self.history => return Comparison::Unrelated,
+            () if head.last_index > self.state.applied() => Comparison::Ahead,
+            () if has_other_term || self.hashes.contradict(head) => Comparison::Branched,
+            () => return Comparison::Contained,
+        };
+        if self.is_authentic(head) { claim } else { Comparison::Unproven }
+    }
+
+    fn is_authentic(&self, head: &GenerationHead) -> bool {
+        let authorities = self.state.cluster().nodes().authorities();
+        let mut keys = authorities
+            .iter()
+            .map(|authority| Key::of(Some(authority), &head.salt))
+            .chain([self.key(&head.salt)]);
+        match head.log_hash {
+            Some(LogHash { hash, tag }) => keys.any(|key| key.tag(head, hash) == tag),
+            None => !self.state.level().has(Feature::LogHash),
+        }
+    }
+
     fn key(&self, salt: &[u8; 32]) -> Key {
         Key::of(self.state.cluster().nodes().authorities().last(), salt)
     }
@@ -34,9 +76,8 @@ impl Source<'_> {
     /// Whether the log can go on behind this head. A new authority ends a generation: who has stolen the old one must not
     /// read the entry that replaces it.
     pub(super) fn continues(&self, head: &GenerationHead) -> bool {
-        head.history == self.history
-            && head.last_index <= self.state.applied()
-            && self.log.term_of(head.last_index) == Some(head.last_term)
+        self.compare(head) == Comparison::Contained
+            && self.log.term_of(head.last_index).is_some()
             && self.key(&head.salt).fits(head)
     }
 }
@@ -54,7 +95,7 @@ pub(super) struct Feed {
 impl Feed {
     /// A new generation for an empty slot. `None` if the log no longer has the state's last entry: the next one will do.
     pub fn begin(slot: usize, source: Source<'_>, io: &mut dyn Io) -> Option<Feed> {
-        let Source { state, log, removed, history } = source;
+        let Source { state, log, removed, history, .. } = source;
         let (index, level) = (state.applied(), state.level());
         let term = log.term_of(index)?;
         let (salt, recipients) = (io.nonce(), Recipients::of(state));
@@ -71,6 +112,7 @@ impl Feed {
             last_index: index,
             last_term: term,
             bytes: unsent.len() as u64,
+            log_hash: None,
         };
         let removed = removed.iter().copied().collect();
         let meta = SnapshotMeta { index, term, level, removed, ..SnapshotMeta::default() };
@@ -132,7 +174,12 @@ impl Feed {
         }
         (segment.last_index, segment.last_term) = (head.last_index, head.last_term);
         let nonce = *io.nonce().first_chunk().expect("a nonce of the handshake is longer");
-        self.unsent = segment.to_record(&source.key(&head.salt), head.history, head.bytes, nonce);
+        let key = source.key(&head.salt);
+        self.unsent = segment.to_record(&key, head.history, head.bytes, nonce);
+        if source.state.level().has(Feature::LogHash) {
+            let hash = source.hashes.at(head.last_index).expect("the hashes reach as far back as the log");
+            head.log_hash = Some(LogHash { hash, tag: key.tag(head, hash) });
+        }
         head.snapshot_bytes += segment.snapshot.len() as u64;
         head.bytes += self.unsent.len() as u64;
     }

@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, MAX_TRANSFER_BYTES, SLOTS};
+use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, MAX_TRANSFER_BYTES};
 use wire::auth::Credentials;
 use wire::cs_api::{CsCommand, CsRequest};
 use wire::hello::{Acceptor, Peer, Rules, Step, check_claim, makes_room};
@@ -236,12 +236,12 @@ impl Fetcher {
     fn on_reply(&mut self, conn: ConnId, cs: CsId, reply: ArchiveReply, io: &mut dyn Io) {
         if !self.is_reading && !self.answered.contains(&cs) {
             self.note_answer(cs, io.now());
+            let slots = (0..).zip(reply.slots().unwrap_or_default());
+            self.candidates
+                .extend(slots.filter_map(|(slot, it)| Some(Candidate { cs, slot, head: *it.head()? })));
             match reply {
-                ArchiveReply::Slots { slots, membership } => {
-                    self.add_membership(membership.unwrap_or_default());
-                    let heads =
-                        (0..).zip(slots).take(SLOTS).filter_map(|(slot, it)| Some((slot, *it.head()?)));
-                    self.candidates.extend(heads.map(|(slot, head)| Candidate { cs, slot, head }));
+                ArchiveReply::Slots { membership, .. } | ArchiveReply::HashedSlots { membership, .. } => {
+                    self.add_membership(membership.unwrap_or_default())
                 }
                 ArchiveReply::Failed { detail, .. } => {
                     tracing::warn!(cs = cs.0, detail, "archive_not_listed")

@@ -125,15 +125,10 @@ impl Holder {
 
     pub fn on_reply(&mut self, reply: ArchiveReply, now: Timestamp) {
         let Some((_, was_write)) = self.asked.take() else { return };
-        let slots = match reply {
-            ArchiveReply::Slots { slots, .. } => <[SlotContents; SLOTS]>::try_from(slots).ok(),
-            ArchiveReply::Failed { status, .. } => {
-                self.is_full = status == Status::NoSpace;
-                None
-            }
-            ArchiveReply::Data(_) => None,
-        };
-        let Some(slots) = slots else { return self.fail(now) };
+        if let ArchiveReply::Failed { status, .. } = reply {
+            self.is_full = status == Status::NoSpace;
+        }
+        let Some(slots) = reply.slots() else { return self.fail(now) };
         self.slots = Some(slots);
         let is_stored = |feed: &Feed| slots[feed.slot()].head() == Some(feed.head());
         if let Some(complete) = self.next.take_if(|feed| is_stored(feed)) {
@@ -248,7 +243,7 @@ fn is_needless(contents: &SlotContents, covered: Option<u64>, is_off: bool, sour
     match head.history.compare(source.history) {
         // While the recovery is open, the administrator may repeat it from this generation.
         Some(Ordering::Less) => source.state.recovery().is_none() && (is_off || covered.is_some()),
-        // One that is ahead shows that this master is deposed, or has started from an old copy.
+        // One that is ahead shows that this master is deposed.
         Some(Ordering::Equal) if is_off => head.last_index <= source.state.applied(),
         Some(Ordering::Equal) => covered.is_some_and(|covered| head.last_index <= covered),
         Some(Ordering::Greater) | None => false,

@@ -42,6 +42,12 @@ impl Key {
         self.check() == head.key_check
     }
 
+    /// [`wire::archive::LogHash::tag`] of a head with this hash.
+    pub fn tag(&self, head: &GenerationHead, hash: u64) -> [u8; 16] {
+        let [index, term, hash] = [head.last_index, head.last_term, hash].map(u64::to_le_bytes);
+        shorten(derive(&self.0, "pstorage archive head 1", &[&head.history.0, &index, &term, &hash]))
+    }
+
     fn cipher(&self) -> aead::LessSafeKey {
         let key = derive(&self.0, "pstorage archive cipher 1", &[]);
         aead::LessSafeKey::new(aead::UnboundKey::new(&aead::CHACHA20_POLY1305, &key).expect("32 bytes"))

@@ -1,4 +1,4 @@
-//! Turns the bytes of a generation into a copy of the metadata, or rolls a copy forward with them.
+//! Turns the bytes of a generation into a copy of the metadata.
 //!
 //! A chunk server can write anything into its files. Only the records are believed, and the head only as far as it
 //! agrees with them.
@@ -8,7 +8,7 @@ use super::keys::{Envelope, Key, Keyring, Opened};
 use crate::raft::snapshot::FileReader;
 use crate::recovery::MetadataCopy;
 use std::cmp::Ordering;
-use wire::archive::GenerationHead;
+use wire::archive::{GenerationHead, LogHash};
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ArchiveError {
@@ -30,9 +30,7 @@ pub fn is_newer(head: &GenerationHead, copy: Option<&MetadataCopy>) -> bool {
     let Some(copy) = copy else { return true };
     let order =
         copy.state.cluster_info().id.map_or(Some(Ordering::Greater), |ours| head.history.compare(ours));
-    order.is_some_and(|order| {
-        order.then((head.last_term, head.last_index).cmp(&(copy.term, copy.index))).is_gt()
-    })
+    order.is_some_and(|order| order.is_gt() || order.is_eq() && copy.gives_way_to(head))
 }
 
 enum Stage {
@@ -51,18 +49,11 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// If the log of the generation continues `base`, its snapshot is skipped: that saves the memory for a second state,
-    /// and the time to build it.
+    /// `base` gives only its keys. Its state is never continued, as it may be of a log that has branched off.
     pub fn new(head: GenerationHead, keyring: &Keyring, base: Option<&MetadataCopy>) -> Replay {
-        let continues = |base: &&MetadataCopy| {
-            base.is_committed()
-                && base.state.cluster_info().id == Some(head.history)
-                && base.index >= head.snapshot_index
-        };
-        let stage = base.filter(continues).map_or(Stage::Envelope, |base| Stage::Log(Box::new(base.clone())));
         let mut keyring = keyring.clone();
         base.into_iter().for_each(|base| keyring.learn(&base.state));
-        Replay { head, keyring, key: None, records: Records::default(), stage }
+        Replay { head, keyring, key: None, records: Records::default(), stage: Stage::Envelope }
     }
 
     /// The next bytes. After an error, [`Replay::into_copy`] has what came before it.
@@ -78,9 +69,7 @@ impl Replay {
                 let opened = self.keyring.open(&self.head, envelope.as_ref());
                 let (key, how) =
                     opened.ok_or(if envelope.is_some() { ArchiveError::Locked } else { damaged })?;
-                if how == Opened::ByNodeKey || matches!(self.stage, Stage::Envelope) {
-                    self.stage = Stage::Snapshot(Box::default(), Vec::new());
-                }
+                self.stage = Stage::Snapshot(Box::default(), Vec::new());
                 self.key = Some((key, how));
                 continue;
             };
@@ -128,7 +117,8 @@ impl Replay {
     /// The newer one of `base` and of what was read, and whether that is what was read.
     pub fn into_copy(self, base: Option<MetadataCopy>) -> (Option<MetadataCopy>, bool) {
         let Stage::Log(copy) = self.stage else { return (base, false) };
-        let reached = GenerationHead { last_index: copy.index, last_term: copy.term, ..self.head };
+        let log_hash = self.head.log_hash.map(|claimed| LogHash { hash: copy.state.log_hash(), ..claimed });
+        let reached = GenerationHead { last_index: copy.index, last_term: copy.term, log_hash, ..self.head };
         match is_newer(&reached, base.as_ref()) {
             true => (Some(copy.in_place_of(base)), true),
             false => (base, false),

@@ -2,7 +2,7 @@
 
 use super::format::{Records, Segment};
 use super::keys::Key;
-use super::{ArchiveError, Archiver, Keyring, Replay, Source};
+use super::{ArchiveError, Archiver, Comparison, Keyring, LogHashes, Replay, Source, is_newer};
 use crate::master::chunks::placement::CsView;
 use crate::raft::Entry;
 use crate::raft::log::{self, RaftStore};
@@ -68,6 +68,7 @@ struct Site {
     io: TestIo,
     state: State,
     log: RaftStore,
+    hashes: LogHashes,
     term: u64,
     archiver: Archiver,
     views: BTreeMap<CsId, CsView>,
@@ -101,7 +102,8 @@ impl Site {
         let log = log::Replay::default().finish(&SnapshotMeta::first_quorum(vec![1])).unwrap();
         let (views, servers) = Default::default();
         let (io, state, archiver) = (TestIo::new(1), State::new(), Archiver::default());
-        let mut site = Site { io, state, log, term: 1, archiver, views, servers };
+        let mut site =
+            Site { io, hashes: LogHashes::new(&state), state, log, term: 1, archiver, views, servers };
         site.commit(Command::internal(
             1,
             Internal::RaiseLevel { level: FeatureLevel::NEWEST.0, id: HISTORY.0 },
@@ -131,6 +133,7 @@ impl Site {
         let (index, term) = (self.log.last() + 1, self.term);
         self.log.append(&[Entry { index, term, data: command.encode().into(), ..Entry::default() }]);
         self.state.apply(index, &command);
+        self.hashes.applied(&command.encode(), &mut self.state);
     }
 
     fn admin(&mut self, op: Op) {
@@ -153,7 +156,13 @@ impl Site {
 
     fn tick(&mut self, ticks: usize) {
         let removed = BTreeSet::new();
-        let source = Source { state: &self.state, log: &self.log, removed: &removed, history: HISTORY };
+        let source = Source {
+            state: &self.state,
+            log: &self.log,
+            hashes: &self.hashes,
+            removed: &removed,
+            history: HISTORY,
+        };
         for _ in 0..ticks {
             self.io.advance(TICK);
             for (conn, command) in self.archiver.tick(&self.views, false, source, &mut self.io) {
@@ -190,6 +199,17 @@ impl Site {
     fn generation(&self, cs: u32) -> (GenerationHead, Vec<u8>) {
         let [only] = self.servers[&CsId(cs)].generations().try_into().expect("one generation");
         only
+    }
+
+    fn compare(&self, head: &GenerationHead) -> Comparison {
+        let (Site { state, log, hashes, .. }, removed) = (self, &BTreeSet::new());
+        Source { state, log, hashes, removed, history: HISTORY }.compare(head)
+    }
+
+    /// What `recover-mds` reads in the directory of the master.
+    fn directory(&self) -> MetadataCopy {
+        let meta = SnapshotMeta::first_quorum(vec![1]);
+        MetadataCopy::of_snapshot(meta, State::new(), None, 1).with_log(&self.log).unwrap()
     }
 
     fn is_archived(&self) -> bool {
@@ -311,6 +331,46 @@ fn a_new_master_continues_a_generation_and_a_deposed_one_leaves_it_alone() {
 }
 
 #[test]
+fn a_log_that_is_old_or_has_branched_off_is_noticed_and_a_recovery_prefers_the_archive() {
+    let (mut site, mut old) = (Site::with_password(&[1]), Site::with_password(&[]));
+    let backup = old.backup();
+    site.run(1);
+    let common = site.generation(1).0;
+    site.make_directories(3);
+    site.run(1);
+    let head = site.generation(1).0;
+    assert_eq!([old.compare(&common), old.compare(&head)], [Comparison::Contained, Comparison::Ahead]);
+    // Neither a higher term helps it, nor a longer log.
+    let later_term = SnapshotMeta { index: backup.index, term: 9, ..SnapshotMeta::default() };
+    let later_term = MetadataCopy::of_snapshot(later_term, backup.state, None, 1);
+    site.restores(1, &Keyring::default(), Some(later_term)).unwrap();
+    for entries in 1..=5 {
+        old.commit(Command::internal(2, Internal::Noop));
+        assert_eq!(old.compare(&head), if entries < 3 { Comparison::Ahead } else { Comparison::Branched });
+        site.restores(1, &Keyring::default(), Some(old.directory())).unwrap();
+    }
+    site.make_directories(1);
+    assert_eq!([site.compare(&common), site.compare(&head)], [Comparison::Contained; 2]);
+    assert!(!is_newer(&head, Some(&site.directory())), "the directory has one entry more");
+}
+
+#[test]
+fn a_head_that_a_chunk_server_has_made_up_proves_nothing() {
+    let mut site = Site::with_password(&[1]);
+    site.run(1);
+    let head = site.generation(1).0;
+    let other_hash = head.log_hash.map(|real| wire::archive::LogHash { hash: !real.hash, ..real });
+    for forged in [
+        GenerationHead { last_index: 99, ..head },
+        GenerationHead { last_index: 99, log_hash: None, ..head },
+        GenerationHead { last_term: 99, ..head },
+        GenerationHead { log_hash: other_hash, ..head },
+    ] {
+        assert_eq!(site.compare(&forged), Comparison::Unproven);
+    }
+}
+
+#[test]
 fn a_generation_that_the_log_no_longer_reaches_stays_until_it_is_replaced() {
     let mut site = Site::new(&[1]);
     site.run(1);
@@ -365,8 +425,14 @@ fn only_those_who_could_get_the_authority_open_the_archive() {
     site.admin(Op::ChangeKey(KeyStep::Begin(Box::new(Authority::new([7; 32])))));
     let removed = BTreeSet::new();
     assert!(
-        !Source { state: &site.state, log: &site.log, removed: &removed, history: HISTORY }
-            .continues(&before.0)
+        !Source {
+            state: &site.state,
+            log: &site.log,
+            hashes: &site.hashes,
+            removed: &removed,
+            history: HISTORY
+        }
+        .continues(&before.0)
     );
     site.run(2);
     assert_eq!(site.restores(1, &Keyring::default(), Some(backup)), Err(ArchiveError::Locked));

@@ -186,6 +186,8 @@ impl Master {
         };
         let Some(record) = cx.state.cluster().cs(cs) else {
             self.recovery.meet_unknown(cs, cx);
+            // It may have joined after an old copy was made, and hold the archive.
+            self.log_check.ask(requester.conn, cs, shard, cx);
             let why = format!("CS#{cs} is not known to this cluster: create a new server with make-cs");
             return cx.refuse(requester, Status::NotFound, why);
         };

@@ -23,7 +23,8 @@ impl Master {
         if super::cluster::leadership::witness_must_yield(cx) {
             return super::cluster::leadership::leave_witness(cx.now().since(self.since), cx);
         }
-        if !self.ready {
+        self.tick_search(cx);
+        if !self.ready || self.log_check.holds() {
             return;
         }
         self.fencing.tick(&self.registry, cx);

@@ -1,7 +1,8 @@
 //! What only the master knows and does.
 //!
 //! A [`Master`] exists while this server leads a raft term and is built anew for each term, so nothing volatile outlives
-//! it. It is *ready* once its state holds everything that earlier masters committed; until then requests wait.
+//! it. It is *ready* once its state holds everything that earlier masters committed, and it has found no newer
+//! archive ([`cluster::log_check`]); until then requests wait.
 //!
 //! The master routes: [`requests`] and [`queries`] of clients, [`cs_requests`], the [`outcomes`] of applied commands, and
 //! periodic [`duties`]. Each of its parts owns one concern's state, and gets the rest as arguments.
@@ -45,6 +46,7 @@ use clients::sessions::Sessions;
 use cluster::events::Events;
 use cluster::health::HealthWatch;
 use cluster::license::LicenseWatch;
+use cluster::log_check::LogCheck;
 use cluster::quorum::Quorum;
 use reads::Reads;
 use servers::changes::Change;
@@ -111,19 +113,23 @@ pub struct Master {
     health: HealthWatch,
     recovery: cluster::recovery::Recovery,
     archive: cluster::archive::Archiving,
+    log_check: LogCheck,
 }
 
 impl Master {
-    pub fn new(term: u64, now: Timestamp) -> Master {
-        Master { term, since: now, registry: CsRegistry::new(now), ..Master::default() }
+    /// `served_at`: when this server last knew a master that served.
+    pub fn new(term: u64, served_at: Option<Timestamp>, now: Timestamp) -> Master {
+        let log_check = LogCheck::new(served_at, now);
+        Master { term, since: now, registry: CsRegistry::new(now), log_check, ..Master::default() }
     }
 
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    pub fn is_ready(&self) -> bool {
-        self.ready
+    /// Whether the state holds all that earlier masters committed.
+    pub fn is_caught_up(&self) -> bool {
+        self.ready || self.log_check.is_searching()
     }
 
     /// Whether the pool of placement agrees with one that is computed anew.
@@ -164,6 +170,7 @@ impl Master {
             volumes: &self.volumes,
             schedules: &self.schedules,
             archive: &self.archive,
+            log_check: &self.log_check,
         }
     }
 
@@ -175,15 +182,21 @@ impl Master {
 
     /// Begins to serve, once the state holds all that earlier masters committed.
     pub fn become_ready(&mut self, cx: &mut Context<'_>) {
-        if self.ready || !cx.consensus.caught_up() || cluster::upgrade::awaits_first_level(cx) {
+        if self.is_caught_up() || !cx.consensus.caught_up() || cluster::upgrade::awaits_first_level(cx) {
             return;
         }
         if cluster::leadership::witness_must_yield(cx) {
             return;
         }
         assert!(!cx.state.is_below_oldest_level(), "a master serves at feature level {}", cx.state.level());
+        self.expect_peers(cx);
+        self.log_check.begin(cx);
+        if self.log_check.is_searching() { self.dispatch_early(cx) } else { self.take_office(cx) }
+    }
+
+    /// Starts the times within which clients and chunk servers have to come.
+    fn expect_peers(&mut self, cx: &Context<'_>) {
         let now = cx.now();
-        self.ready = true;
         let clients = cx.state.leases().clients().into_iter().map(|c| c.client);
         self.sessions = Sessions::new(clients, now, cx.state.cluster().believed_timeout());
         self.fencing = clients::hosts::Fencing::new(cx.state, now);
@@ -192,6 +205,10 @@ impl Master {
         let shards =
             cx.state.cluster().cs_list().filter(|(_, r)| !r.dropped).map(|(_, r)| u32::from(r.shards));
         self.registry.grace += GRACE_PER_SHARD * shards.sum::<u32>();
+    }
+
+    fn take_office(&mut self, cx: &mut Context<'_>) {
+        self.ready = true;
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master");
         cluster::quorum::complete_first_quorum(cx);
         cluster::nodes::complete_foundation(cx);
@@ -234,9 +251,15 @@ impl Master {
         if let Request::Mds(request) = &request {
             cx.times.begins(requester.conn, &requester.head, request, cx.io.now());
         }
-        if self.ready && !cluster::leadership::witness_must_yield(cx) {
+        if self.is_caught_up() && !cluster::leadership::witness_must_yield(cx) {
             self.dispatch(requester, request, cx);
-        } else if self.waiting.takes_early() {
+        } else {
+            self.keep_early(requester, request, cx);
+        }
+    }
+
+    fn keep_early(&mut self, requester: Requester, request: Request, cx: &mut Context<'_>) {
+        if self.waiting.takes_early() {
             self.waiting.keep_early(requester, request);
         } else {
             cx.refuse(requester, Status::NotReady, "the new master is not ready yet: try again".into());
@@ -251,6 +274,7 @@ impl Master {
 
     fn dispatch(&mut self, requester: Requester, request: Request, cx: &mut Context<'_>) {
         self.reads.notice_pause(cx.now());
+        let Some(request) = self.screen(requester, request, cx) else { return };
         match request {
             // An answer lets a shard accept writes, although another master may have revoked their leases.
             Request::Cs(_) if self.reads.is_unconfirmed() => self.waiting.keep_early(requester, request),
@@ -270,6 +294,10 @@ impl Master {
     pub fn disconnected(&mut self, conn: ConnId, peer: Peer, cx: &mut Context<'_>) {
         self.sessions.disconnected(conn);
         self.waiting.disconnected(conn);
+        self.log_check.disconnected(conn);
+        if self.log_check.is_searching() {
+            self.waiting.drop_early(conn);
+        }
         self.forks.disconnected(conn);
         self.freezes.disconnected(conn);
         self.space.disconnected(conn);

@@ -18,7 +18,7 @@ impl Master {
     /// Announces new chunks, proposes the commands that are queued, and asks the quorum to confirm the reads that wait.
     pub fn launch(&mut self, cx: &mut Context<'_>) {
         self.announcements.send(&self.registry, cx);
-        if !self.ready {
+        if !self.is_caught_up() {
             return;
         }
         cx.launch_batch(|| self.forks.awaits_reports());

@@ -82,6 +82,7 @@ impl Master {
                         cx,
                     );
                 }
+                Request::Cs(CsRequest::Archive(_)) => self.prove_outdated(),
                 Request::Cs(_) => {}
             }
         }

@@ -115,6 +115,10 @@ impl Waiting {
         std::mem::take(&mut self.early)
     }
 
+    pub fn drop_early(&mut self, conn: ConnId) {
+        self.early.retain(|(requester, _)| requester.conn != conn);
+    }
+
     /// A client that still wants an answer asks again.
     pub fn disconnected(&mut self, conn: ConnId) {
         self.parked.retain(|parked| parked.requester.conn != conn);

@@ -10,7 +10,7 @@ use crate::raft::log::{RaftStore, Replay};
 use crate::raft::log_file::{self, JOURNAL, LogFile};
 use crate::raft::snapshot::{BadHead, FileReader, HEAD_BYTES, SnapshotHead, SnapshotMeta};
 use crate::raft::snapshot_store::{self, FILES, SNAPSHOT_OP, SnapshotStore, Stored};
-use crate::recovery::{MetadataCopy, SUPERSEDED};
+use crate::recovery::{MetadataCopy, OUTDATED, SUPERSEDED};
 use crate::server::Server;
 use crate::state::State;
 use shards::journal::{Journal, Outcome, Position};
@@ -65,6 +65,12 @@ impl Boot {
         );
         if io.get_blob(SUPERSEDED).is_ok_and(|file| file.is_some()) {
             return Err(crate::server::fence::last_words(config.control.id));
+        }
+        if let Ok(Some(reason)) = io.get_blob(OUTDATED) {
+            return Err(crate::server::fence::outdated_words(
+                String::from_utf8_lossy(&reason).trim(),
+                &config.control,
+            ));
         }
         for addr in [config.control.addr, config.control.raft_addr] {
             io.listen(addr).map_err(|e| match e.kind() {

@@ -4,6 +4,7 @@
 //! The recovered state is a snapshot one entry behind the end of the log, so it covers the whole journal. Storing that
 //! file is the one step that decides: before it the directory is unchanged, and after it only `control.json` lags.
 
+use crate::archive::LogHashes;
 use crate::control::{MdsControl, MdsPeer};
 use crate::node::{Boot, MdsConfig, MetricsRequest};
 use crate::raft::EntryType;
@@ -12,11 +13,15 @@ use crate::raft::snapshot::{self, SnapshotMeta};
 use crate::raft::snapshot_store::FILES;
 use crate::state::{Command, Effect, Rebirth, State};
 use shards::{Event, Io, Node};
+use wire::archive::GenerationHead;
 use wire::auth::Credentials;
 use wire::{FeatureLevel, MdsId};
 
 /// A file in the directory of a server that has learned of a recovery without it. That server does not start again.
 pub const SUPERSEDED: &str = "superseded";
+/// A file in the directory of a server whose log has turned out to lack entries of the archive. It holds the reason. That
+/// server does not start again before a recovery.
+pub const OUTDATED: &str = "outdated";
 
 #[derive(Clone)]
 pub struct MetadataCopy {
@@ -28,10 +33,13 @@ pub struct MetadataCopy {
     pub time_ms: u64,
     /// See [`Rebirth::knows_deletions`].
     pub knows_deletions: bool,
+    /// Its directory has the file [`OUTDATED`].
+    pub is_outdated: bool,
+    is_from_archive: bool,
+    hashes: LogHashes,
     /// The state without the last entries, which the server does not know to be committed.
     committed: State,
-    /// The last entry that is known to be committed, and the last one in the directory's journal.
-    commit_index: u64,
+    /// The last entry in the directory's journal.
     journal_end: u64,
     /// The newest term that the server has voted in.
     voted_term: u64,
@@ -56,11 +64,13 @@ impl MetadataCopy {
     ) -> MetadataCopy {
         let SnapshotMeta { index, term, removed, .. } = meta;
         MetadataCopy {
+            is_outdated: false,
+            is_from_archive: false,
+            hashes: LogHashes::new(&state),
             committed: state.clone(),
             state,
             index,
             term,
-            commit_index: index,
             journal_end: index,
             voted_term: term,
             knows_deletions: false,
@@ -109,15 +119,25 @@ impl MetadataCopy {
             let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = command;
             latest_ms = latest_ms.max(time_ms);
         }
+        self.hashes.applied(entry, &mut self.state);
         Ok(latest_ms)
     }
 
     fn commit(&mut self) {
-        (self.committed, self.commit_index) = (self.state.clone(), self.index);
+        self.committed = self.state.clone();
     }
 
-    pub(crate) fn is_committed(&self) -> bool {
-        self.commit_index == self.index
+    /// Whether a generation of the same history is the better source. All its entries were committed. So a directory or a
+    /// backup stays only if it has them too, whatever its own term and index.
+    pub(crate) fn gives_way_to(&self, head: &GenerationHead) -> bool {
+        if self.is_from_archive {
+            return head.last_index > self.index;
+        }
+        let has_all = head.last_index >= self.state.applied();
+        self.is_outdated
+            || has_all && head.last_index > self.committed.applied()
+            || head.last_term > self.term
+            || self.hashes.contradict(head)
     }
 
     /// Applies the next entries, from the archive. [`MetadataCopy::in_place_of`] must follow the last ones.
@@ -138,6 +158,7 @@ impl MetadataCopy {
     /// Makes this copy, which is from the archive, fit the directory that an older one is from.
     pub(crate) fn in_place_of(mut self, older: Option<MetadataCopy>) -> MetadataCopy {
         self.commit();
+        self.is_from_archive = true;
         if let Some(older) = older {
             self.slot = older.slot;
             self.journal_end = older.journal_end;
@@ -209,7 +230,10 @@ impl Reader {
         } else if let Some(boot) = &mut self.boot
             && boot.handle(event, io)?
         {
-            let copy = self.boot.take().expect("it has just ended").into_copy()?;
+            let mut copy = self.boot.take().expect("it has just ended").into_copy()?;
+            // A recovery that was interrupted has stored its snapshot, and left the file.
+            let is_recovered = copy.state.recovery().is_some_and(|open| open.steps == 0);
+            copy.is_outdated = !is_recovered && io.get_blob(OUTDATED).is_ok_and(|file| file.is_some());
             (self.done)(copy);
             return Ok(true);
         }

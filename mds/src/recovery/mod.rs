@@ -19,6 +19,6 @@ mod verdict;
 mod witness;
 
 pub(crate) use backups::Backups;
-pub use copy::{MetadataCopy, Reader, Recovered, SUPERSEDED};
+pub use copy::{MetadataCopy, OUTDATED, Reader, Recovered, SUPERSEDED};
 pub(crate) use survey::Survey;
 pub(crate) use witness::{membership, newest_bindings, witnesses};

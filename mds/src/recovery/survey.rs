@@ -500,6 +500,11 @@ impl Survey {
         })?;
         let lease = holders.iter().map(|(_, held)| held.largest_lease).max().unwrap_or_default();
         let has_data = holders.iter().any(|(_, held)| held.last_sequence > Sequence(0));
+        if has_data && self.may_be_of_another_file(view, open) {
+            // It leaves its file, and returns as an orphan.
+            let (in_sync, stale, changes) = (Vec::new(), Vec::new(), change::UNCERTAIN);
+            return Some(Resolution { chunk, epoch: verdict.epoch, in_sync, stale, lease, changes });
+        }
         let was_open = |file: &FileId| {
             state.recoveries().changes_of(*file) & change::WRITTEN != 0
                 && state.namespace().last_writer(*file) == lease
@@ -526,6 +531,16 @@ impl Survey {
             lease,
             changes,
         })
+    }
+
+    /// Whether the chunk is in its file only by an entry that may not have been committed. Another master may then have given
+    /// the ids of both to others.
+    fn may_be_of_another_file(&self, view: &ChunkView, open: &Recovery) -> bool {
+        // A chunk that a recovery has placed has epoch 0, and one that it has resolved has skipped epochs.
+        let is_from_log = (1..SKIPPED_EPOCHS).contains(&view.epoch.0);
+        let is_bound = view.file < open.first_lost_file
+            && self.places.get(&view.chunk) == Some(&(view.file, view.index));
+        view.chunk >= open.first_uncommitted_chunk && is_from_log && !is_bound
     }
 
     /// What the administrator sees, with the files above `after`.

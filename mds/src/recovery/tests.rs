@@ -240,6 +240,50 @@ fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted(
     );
 }
 
+fn rebirth() -> Rebirth {
+    let addr = "127.0.0.1:2510".parse().unwrap();
+    Rebirth {
+        id: None,
+        addr,
+        raft_addr: addr,
+        now_ms: NOW_MS,
+        copy_time_ms: NOW_MS,
+        least_level: FeatureLevel::OLDEST,
+        cluster_id: ClusterId([0; 16]),
+        knows_deletions: false,
+    }
+}
+
+#[test]
+fn the_data_of_an_uncommitted_chunk_is_an_orphan_unless_a_binding_confirms_a_committed_file() {
+    let (chunk, new) = (ChunkId(2), FileId(3));
+    for (file, is_bound, stays) in
+        [(new, false, false), (new, true, false), (FILE, false, false), (FILE, true, true)]
+    {
+        let committed = cluster();
+        let mut state = committed.clone();
+        ask(&mut state, 1, create(ROOT, "new", FileKind::File));
+        let (lease, placements) =
+            (LeaseId(file.0 - 1), vec![Placement { index: 1, replicas: vec![CsId(1)] }]);
+        ask(&mut state, 1, Op::Allocate { file, lease, first: 1, count: 1, placements });
+        assert!(state.chunks().contains(chunk));
+        state.recover(100, &rebirth(), &committed);
+
+        let mut master = Master { ends: vec![(chunk, 1)], ..Master::default() };
+        let bindings = Vec::from_iter(is_bound.then_some(Binding { chunk, file, index: 1 }));
+        master.hear(1, vec![held(1, 1, 1), HeldReplica { chunk, ..held(1, 1, 1) }], &[1, 2], bindings);
+        master.hear(2, Vec::new(), &[1, 2], Vec::new());
+        master.work(&mut state);
+        let path = state.path_of(state.chunk(chunk).expect("its data is kept").file);
+        assert!(
+            if stays { path == "/disk" } else { path.starts_with("/lost+found/") },
+            "{file} {is_bound}: {path}"
+        );
+        assert!(stays || queries::marked_files(&state).any(|marked| marked == file));
+        assert!(state.recovery().unwrap().is_serving && state.chunks().deletions().count() == 0);
+    }
+}
+
 #[test]
 fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_outlives_a_close() {
     let committed = cluster();
@@ -251,17 +295,7 @@ fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_o
         super::newest_bindings(state, CsId(1)).map(|b| (b.chunk, b.index)).collect::<Vec<_>>()
     };
     assert_eq!(places(&state), [(CHUNK, 0), (chunk, 1)]);
-    let addr = "127.0.0.1:2510".parse().unwrap();
-    let rebirth = Rebirth {
-        id: None,
-        addr,
-        raft_addr: addr,
-        now_ms: NOW_MS,
-        copy_time_ms: NOW_MS,
-        least_level: FeatureLevel::OLDEST,
-        cluster_id: ClusterId([0; 16]),
-        knows_deletions: false,
-    };
+    let rebirth = rebirth();
     state.recover(100, &rebirth, &committed);
     let first = state.recovery().cloned().unwrap();
     state.recover(101, &rebirth, &state.clone());

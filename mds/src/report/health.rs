@@ -76,6 +76,7 @@ impl Report<'_, '_> {
             full_mds: self.quorum.full(cx),
             refuses_metadata: self.quorum.disks_are_full(cx),
             is_old_copy: registry.is_old_copy(),
+            unchecked_log: self.log_check.overdue(),
             mds_paths: watch.paths.between_mds(cx),
             cs_paths: watch.paths.between_cs(servers),
             client_paths: watch.paths.of_clients(servers),

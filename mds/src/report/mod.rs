@@ -29,6 +29,7 @@ use crate::master::clients::sessions::Sessions;
 use crate::master::cluster::archive::Archiving;
 use crate::master::cluster::health::HealthWatch;
 use crate::master::cluster::license::LicenseWatch;
+use crate::master::cluster::log_check::LogCheck;
 use crate::master::cluster::quorum::Quorum;
 use crate::master::servers::Servers;
 use crate::server::Context;
@@ -51,4 +52,5 @@ pub struct Report<'a, 'c> {
     pub volumes: &'a crate::master::clients::volumes::Volumes,
     pub schedules: &'a crate::master::files::schedules::Schedules,
     pub archive: &'a Archiving,
+    pub log_check: &'a LogCheck,
 }

@@ -7,6 +7,7 @@ use super::members;
 use super::pace::Pace;
 use super::proposals::{Proposals, Waiter};
 use super::times::Times;
+use crate::archive::LogHashes;
 use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
@@ -30,6 +31,7 @@ pub struct Context<'a> {
     pub me: MdsId,
     pub config: &'a MdsConfig,
     pub state: &'a State,
+    pub hashes: &'a LogHashes,
     /// Metadata servers that were removed from the cluster.
     pub removed: &'a BTreeSet<MdsId>,
     /// What this server uses.

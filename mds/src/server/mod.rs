@@ -30,6 +30,7 @@ use self::proposals::Proposals;
 use self::times::Times;
 use self::upgrade::{CONTROL_OP, Recorder};
 use self::usage::Usage;
+use crate::archive::LogHashes;
 use crate::master::Master;
 use crate::net::{Net, NetEvent, Roll};
 use crate::node::{HAND_OVER, MdsConfig};
@@ -69,6 +70,7 @@ pub struct Server {
     me: MdsId,
     consensus: Consensus,
     state: State,
+    hashes: LogHashes,
     /// Index of the last applied log entry, including raft's own entries, which the state does not see.
     applied: u64,
     /// Servers removed from the cluster. Replicated like the state.
@@ -82,6 +84,8 @@ pub struct Server {
     started_at: Timestamp,
     /// When another metadata server last sent a raft message or a ping.
     peer_heard: Timestamp,
+    /// When this server last followed a master that served, or was that master and had a follower.
+    served_at: Option<Timestamp>,
     ticked_at: Timestamp,
     pace: Pace,
     /// What was committed at the last tick; in how many ticks this server, as the master, had not applied that, less those
@@ -131,6 +135,7 @@ impl Server {
             config,
             me,
             consensus,
+            hashes: LogHashes::new(&state),
             state,
             applied,
             removed: removed.into_iter().collect(),
@@ -142,6 +147,7 @@ impl Server {
             usage_file: usage_file::UsageFile::open(io),
             started_at: io.now(),
             peer_heard: io.now(),
+            served_at: None,
             ticked_at: io.now(),
             pace: Pace::FULL,
             held_up: (applied, 0),
@@ -164,7 +170,7 @@ impl Server {
     }
 
     pub fn is_ready_master(&self) -> bool {
-        self.master.as_ref().is_some_and(|m| m.is_ready())
+        self.master.as_ref().is_some_and(|m| m.is_caught_up())
     }
 
     pub fn has_right_pool(&self) -> bool {
@@ -181,6 +187,7 @@ impl Server {
             me: self.me,
             config: &self.config,
             state: &self.state,
+            hashes: &self.hashes,
             removed: &self.removed,
             load: self.usage.load,
             pace: self.pace,
@@ -207,7 +214,7 @@ impl Server {
         }
         if leads && self.master.is_none() {
             tracing::info!(mds = self.me.0, term, "mds_leads");
-            self.master = Some(Master::new(term, io.now()));
+            self.master = Some(Master::new(term, self.served_at, io.now()));
         }
         if let (Some(master), mut cx) = self.with_context(io) {
             master.become_ready(&mut cx);
@@ -245,7 +252,7 @@ impl Server {
                 let events = self.net.on_closed(conn, &why, io.now());
                 self.on_net(events, io);
             }
-            Event::Disk { op: fence::SUPERSEDED_OP, .. } => return Err(fence::last_words(self.me)),
+            Event::Disk { op: fence::MARK_OP, .. } => return Err(self.fence.take_last_words()),
             Event::Disk { op: CONTROL_OP, result } => self.recorder.ended(result.map(drop), io.now()),
             Event::Disk { op, result } if op.0 >> 56 == usage_file::USAGE_OP >> 56 => {
                 let output = self.usage_file.on_disk(op, result, &self.state);
@@ -432,11 +439,33 @@ impl Server {
         let applied = self.applied;
         if let (Some(master), mut cx) = self.with_context(io) {
             master.serve_reads(applied, &mut cx);
+            if let Some(reason) = master.take_outdated() {
+                self.stop_as_outdated(&reason, io);
+            }
         }
         // By now raft has installed the snapshot that arrived, or does not need it.
         self.inbox.settle(&mut self.log.snapshots, io);
         self.snapshots(io);
         self.watch_cluster_info(io)
+    }
+
+    /// The followers stop too. They have the same log, and the next master would take it for checked.
+    fn stop_as_outdated(&mut self, reason: &str, io: &mut dyn Io) {
+        let head = Head { status: fence::OUTDATED_STATUS, ..Head::new(Kind::Ping, 0) };
+        let ping = Frame::new(head, &wire::encode!(&self.usage.load), Buf::empty());
+        for (mds, _) in self.consensus.members() {
+            self.net.send_to(mds, &ping, io);
+        }
+        self.fence.mark_outdated(reason, &self.config.control, io);
+    }
+
+    /// A server that has no entry of the master's term may be the one with the newest log.
+    fn master_is_outdated(&mut self, mds: MdsId, io: &mut dyn Io) {
+        let last_term = self.consensus.term_of(self.consensus.last_index());
+        if self.consensus.leader() == Some(mds) && last_term == Some(self.consensus.term()) {
+            let reason = format!("MDS#{mds} has found that as the master, and this server has the same log");
+            self.fence.mark_outdated(&reason, &self.config.control, io);
+        }
     }
 
     fn carry_out(&mut self, batch: Batch, io: &mut dyn Io) -> Result<(), String> {
@@ -484,6 +513,7 @@ impl Server {
                     let needed = unarchived.map_or(needed, |unarchived| unarchived.min(needed));
                     let kept = self.config.keep_entries.max(self.rows() / ROWS_PER_KEPT_ENTRY);
                     self.consensus.compact(needed.saturating_sub(kept), needed);
+                    self.hashes.forget_before(self.consensus.first_index() - 1);
                 }
                 // Without a journal the server could only pile up entries in memory.
                 LogEvent::SnapshotFailed(why) if self.log.is_full() => {
@@ -601,6 +631,7 @@ impl Server {
         let index = snapshot.get_metadata().index;
         let arrived = self.inbox.accept(index).ok_or_else(|| format!("no snapshot {index} has arrived"))?;
         let (meta, state) = arrived;
+        self.hashes = LogHashes::new(&state);
         self.state = state;
         tracing::info!(mds = self.me.0, index, "snapshot_installed");
         self.applied = index;
@@ -630,6 +661,7 @@ impl Server {
         for command in &commands {
             self.apply_command(&entry, command, author.as_ref(), io);
         }
+        self.hashes.applied(entry.get_data(), &mut self.state);
         Ok(())
     }
 
@@ -683,7 +715,7 @@ impl Server {
                         self.consensus.snapshot_failed(mds);
                     }
                 }
-                NetEvent::Superseded => self.fence.supersede(io),
+                NetEvent::Superseded => self.fence.supersede(self.me, io),
                 NetEvent::Distrust => self.reload_own(io),
                 NetEvent::Newcomer { conn, frame } => self.on_newcomer(conn, frame, io),
                 NetEvent::WrongPassword { from, last } => {
@@ -712,6 +744,9 @@ impl Server {
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();
+                if frame.head.status == fence::OUTDATED_STATUS {
+                    self.master_is_outdated(mds, io);
+                }
                 if let (Some(master), cx) = self.with_context(io) {
                     master.quorum().pinged(mds, load, frame.head.status == Status::NoSpace, &cx);
                 }
@@ -789,7 +824,16 @@ impl Server {
     fn on_raft(&mut self, from: MdsId, frame: &Frame, io: &mut dyn Io) -> Result<(), String> {
         let message = codec::decode_message(&frame.meta).map_err(|e| format!("raft message: {e}"))?;
         self.peer_heard = io.now();
+        let term = message.term;
         self.step(from, message);
+        // A master proposes a command when it takes office, and none of its own before.
+        let is_led = self.consensus.is_leader() || self.consensus.leader() == Some(from);
+        if is_led
+            && term == self.consensus.term()
+            && self.consensus.term_of(self.state.applied()) == Some(term)
+        {
+            self.served_at = Some(io.now());
+        }
         Ok(())
     }
 

@@ -92,12 +92,14 @@ pub(crate) use {chunks::AbandonedChunk, chunks::Outgrown, command::COMMAND_VERSI
 use format::{Counters, Layout, Small, state_from_head};
 use namespace::{Body, Inode};
 use verify::verify_state;
+use wire::level::Feature;
 use wire::mds_api::{FileAttr, MdsRequest};
 use wire::{ChunkId, ClusterInfo, FeatureLevel, FileId, ROOT};
 
 #[derive(Clone)]
 pub struct State {
     applied: u64,
+    log_hash: u64,
     namespace: Namespace,
     chunks: Chunks,
     leases: Leases,
@@ -151,6 +153,20 @@ impl State {
     /// Index of the last applied command.
     pub fn applied(&self) -> u64 {
         self.applied
+    }
+
+    /// A running hash of all applied entries from feature level 10 on. It tells apart two logs with the same terms and indexes.
+    pub fn log_hash(&self) -> u64 {
+        self.log_hash
+    }
+
+    /// Adds the entry whose commands were just applied to [`State::log_hash`].
+    pub fn hash_entry(&mut self, entry: &[u8]) {
+        if self.level().has(Feature::LogHash) {
+            let word = self.applied << 32 | u64::from(wire::crc(entry));
+            // Each step is a permutation, so a difference stays.
+            self.log_hash = (self.log_hash.rotate_left(29) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        }
     }
 
     pub fn namespace(&self) -> &Namespace {

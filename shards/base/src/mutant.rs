@@ -261,6 +261,10 @@ pub enum Mutant {
     DeleteBeforeArchived,
     /// The archive lacks some entries of the log.
     ArchiveSkipsEntries,
+    /// After a cold start, the master serves before it has compared its log with the archive.
+    ServeBeforeLogCheck,
+    /// A log counts as the archive's if it has the same terms and indexes.
+    IgnoreLogHash,
     /// A secondary answers a read of an overlay's holes with zeros.
     SecondaryReturnsHoles,
     /// A client reads blocks from the base that it has written since.

@@ -1,6 +1,8 @@
 //! The archive of the metadata: at the end of every run it gives the master's state, and a cluster that loses all its
 //! metadata servers amid other faults comes back from it.
 
+pub mod old_copies;
+
 use super::Options;
 use super::cluster::{CLUSTER, Cluster};
 use super::disasters::OUTAGE;
@@ -110,9 +112,13 @@ fn contents(name: &str) -> Vec<u8> {
 
 impl Site {
     fn new(seed: u64) -> Result<Site, String> {
+        Site::with_servers(seed, 5)
+    }
+
+    fn with_servers(seed: u64, servers: usize) -> Result<Site, String> {
         let options = Options::default();
         let mut shape = Plan::of_seed(1, options.chaos).shape;
-        (shape.mds, shape.cs, shape.shards) = (3, 5, 1 + seed as u16 % 2);
+        (shape.mds, shape.cs, shape.shards) = (3, servers, 1 + seed as u16 % 2);
         (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
         let mut cluster = Cluster::new(seed, &shape, &options);
         cluster.set_up_servers()?;

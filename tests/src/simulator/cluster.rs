@@ -82,6 +82,8 @@ pub struct Cluster {
     watch: Watch,
     consistency: Consistency,
     pub(super) disaster: super::disasters::Disaster,
+    /// Metadata servers were started from old copies, and may stop for that.
+    pub(super) has_old_mds: bool,
     /// [`Options::tenants`]
     pub(super) has_tenants: bool,
     pub(super) upgrade: super::upgrade::Upgrade,
@@ -193,6 +195,7 @@ impl Cluster {
             watch: Watch::default(),
             consistency: Consistency::default(),
             disaster: Default::default(),
+            has_old_mds: false,
             has_tenants: options.tenants,
             upgrade: Default::default(),
             slow_after: Duration::from_secs(1),
@@ -712,6 +715,9 @@ impl Cluster {
     fn stopped(&mut self, host: HostId) -> Result<(), String> {
         let why = format!("{:?}", self.world.stopped(host));
         if self.upgrade.intruders.contains(&host) || self.is_bad_mds_that_explains(host, &why) {
+            return Ok(());
+        }
+        if self.has_old_mds && why.contains("older than its archive") && why.contains("recover-mds") {
             return Ok(());
         }
         if let Some(n) = self.mds.iter().position(|h| *h == host)

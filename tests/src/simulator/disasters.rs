@@ -97,7 +97,7 @@ impl Cluster {
             .with_cluster_info(self.upgrade.cluster_info)
     }
 
-    fn read_directory(&mut self, n: usize) -> Result<MetadataCopy, String> {
+    pub(super) fn read_directory(&mut self, n: usize) -> Result<MetadataCopy, String> {
         let mut io = TestIo::with_disk(std::mem::take(self.world.disk(self.mds[n])), 1);
         let (found, copy) = std::sync::mpsc::channel();
         let mut reader = Reader::new(self.control_of(n), Box::new(move |copy| drop(found.send(copy))));

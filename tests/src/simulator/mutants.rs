@@ -188,6 +188,8 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (ObeyLostQuorum, Quick, Scenario(disasters::outdated_copy), 1),
     (DeleteBeforeArchived, Quick, Scenario(super::archive::deletions_wait_for_the_archive), 1),
     (ArchiveSkipsEntries, Quick, Usual, 1),
+    (ServeBeforeLogCheck, Quick, Scenario(super::archive::old_copies::mds_are_reverted), 4),
+    (IgnoreLogHash, Quick, Scenario(super::archive::old_copies::log_branches_off), 1),
     (LaneIgnoresRecall, Quick, Scenario(lane_races::permits_are_recalled), 1),
     (LaneIgnoresClaims, Quick, Scenario(lane_races::sector_meets_block), 1),
     (LaneIsNotFenced, Quick, Scenario(lane_races::write_arrives_late), 1),

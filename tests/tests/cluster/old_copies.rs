@@ -87,23 +87,51 @@ fn a_clone_of_a_running_chunk_server_is_refused_and_leaves_no_trace() {
     });
 }
 
-#[test]
-fn an_old_copy_of_a_metadata_server_has_nothing_deleted_or_overwritten() {
-    let c = Cluster::new("old-mds");
+/// A cluster that is down, with the files "old" and "new". Its metadata server runs on a copy from between the two, and the
+/// newest directory is "aside".
+fn with_old_metadata(name: &str, setting: &str) -> Cluster {
+    let c = Cluster::new(name);
     let up = || c.up_with(&["--mds", "1", "--shards", "1", "--capacity", "512M"]);
     up();
+    c.admin(&["set-config", setting]);
     write_synced(&c.mnt("old"), &pattern(1, 256));
     c.down();
-    let (server, copy, aside) = (c.dir.path("mds1"), c.dir.path("copy"), c.dir.path("aside"));
+    let (server, copy) = (c.dir.path("mds1"), c.dir.path("copy"));
     run_command(Command::new("cp").args(["-a", &server, &copy])).ok();
     up();
-    let new = pattern(2, 256);
-    write_synced(&c.mnt("new"), &new);
+    write_synced(&c.mnt("new"), &pattern(2, 256));
+    wait_until("it is archived", LONG, || c.json(&["health"])["archive"]["lag_ms"] == 0);
     c.down();
-
-    fs::rename(&server, &aside).unwrap();
+    fs::rename(&server, c.dir.path("aside")).unwrap();
     fs::rename(&copy, &server).unwrap();
-    up();
+    c
+}
+
+#[test]
+fn an_old_copy_of_a_metadata_server_stops_and_is_recovered_from_the_archive() {
+    let c = with_old_metadata("reverted-mds", "mds.archive.copies=3");
+    let (server, etc) = (c.dir.path("mds1"), c.dir.path("etc"));
+    let start = |name: &str| Running::start("pstorage-csd", &["-r", &c.dir.path(name), "--etc", &etc]);
+    let servers = ["cs1", "cs2"].map(start);
+    let words = ["older than its archive", "an old copy of its directory", "recover-mds"];
+    run("pstorage-mdsd", &["-r", &server, "--etc", &etc]).refused(&words);
+    drop(servers);
+    run("pstorage-mdsd", &["-r", &server, "--etc", &etc]).refused(&words);
+    let recover = ["recover-mds", "-r", &server, "--force"];
+    c.try_admin(&recover).refused(&["known to be outdated", "no chunk server has called", "--no-archive"]);
+
+    let servers = ["cs1", "cs2", "cs3"].map(start);
+    assert!(c.admin(&recover).contains("The archive on the chunk servers has"));
+    drop(servers);
+    c.up_with(&[]);
+    assert!(read(&c.mnt("old")) == pattern(1, 256) && read(&c.mnt("new")) == pattern(2, 256));
+    c.check();
+}
+
+#[test]
+fn without_an_archive_an_old_copy_of_a_metadata_server_has_nothing_deleted_or_overwritten() {
+    let c = with_old_metadata("old-mds", "mds.archive.copies=0");
+    c.up_with(&[]);
     wait_until("the event log to say so", LONG, || {
         c.admin(&["get-event"]).contains("the metadata is older than the data")
     });
@@ -114,9 +142,9 @@ fn an_old_copy_of_a_metadata_server_has_nothing_deleted_or_overwritten() {
     drop((file, brief));
     c.down();
 
-    fs::rename(&server, &copy).unwrap();
-    fs::rename(&aside, &server).unwrap();
-    up();
-    assert!(read(&c.mnt("new")) == new);
+    fs::remove_dir_all(c.dir.path("mds1")).unwrap();
+    fs::rename(c.dir.path("aside"), c.dir.path("mds1")).unwrap();
+    c.up_with(&[]);
+    assert!(read(&c.mnt("new")) == pattern(2, 256));
     c.check();
 }

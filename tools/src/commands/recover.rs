@@ -9,7 +9,7 @@ use super::services;
 use crate::{Context, Outcome};
 use admin::mds_link::{MdsLink, Presence};
 use mds::control::{KIND, MdsControl, MdsPeer};
-use mds::recovery::{MetadataCopy, Reader, Recovered, SUPERSEDED, backup};
+use mds::recovery::{MetadataCopy, OUTDATED, Reader, Recovered, SUPERSEDED, backup};
 use nix::sys::stat::{Mode, umask};
 use serde_json::{Value, json};
 use shards::host::{random_hex, unix_ms};
@@ -73,6 +73,9 @@ pub fn recover_mds(
     if dir.join(SUPERSEDED).exists() || copy.state.cluster().mds_list().all(|(id, _)| id != me.id) {
         report.push("The cluster has gone on without this server, so its metadata is outdated.".into());
     }
+    if copy.is_outdated {
+        report.push("The server has found that the archive has changes which its log lacks.".into());
+    }
     if !context.json {
         report.drain(..).for_each(|line| println!("{line}"));
     }
@@ -117,7 +120,9 @@ pub fn recover_mds(
     let control = MdsControl { addr: me.addr, raft_addr: me.raft_addr, ..control };
     let recovered = recover(copy, control, false)?;
     store(dir, &recovered)?;
-    none_if_missing(std::fs::remove_file(dir.join(SUPERSEDED))).map_err(at(dir))?;
+    for mark in [SUPERSEDED, OUTDATED] {
+        none_if_missing(std::fs::remove_file(dir.join(mark))).map_err(at(dir))?;
+    }
     conclude(context, dir, &recovered.control, &gone, facts)
 }
 

@@ -143,6 +143,12 @@ impl<'a> ArchiveReader<'a> {
                         servers, and restore-metadata with --from-chunk-servers or an earlier backup. Nothing was changed"
                 .into());
         }
+        if copy.is_outdated {
+            return Err(format!(
+                "this metadata is known to be outdated, and {}. --no-archive recovers it anyway, without the later changes",
+                why_nothing(&fetched, addr)
+            ));
+        }
         let notes = self.notes(&fetched, &copy, addr);
         copy.knows_deletions =
             !fetched.sources.is_empty() && notes.is_empty() && !self.options.before_recovery;

@@ -5,6 +5,7 @@
 
 use super::FeatureLevel;
 use crate::Kind;
+use crate::archive::{ArchiveCommand, ArchiveReply};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::mds_api::{ClientNote, MdsReply, MdsRequest};
 
@@ -57,7 +58,11 @@ message_levels! {
     MdsRequest {}
     MdsReply {}
     ClientNote {}
-    CsRequest {}
+    CsRequest {
+        Self::Archive(reply) if matches!(**reply, ArchiveReply::HashedSlots { .. }) => L10,
+    }
     CsReply {}
-    CsCommand {}
+    CsCommand {
+        Self::Archive(command) if matches!(**command, ArchiveCommand::WriteHashed { .. }) => L10,
+    }
 }

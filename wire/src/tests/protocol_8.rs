@@ -10,7 +10,7 @@ use crate::*;
 filled_structs! {
     GenerationHead {
         history: ClusterId([5; 16]), salt, key_check, recipients, snapshot_index, snapshot_bytes, begun_ms, last_index,
-        last_term, bytes
+        last_term, bytes, log_hash: None
     }
     ArchiveStat { wanted_copies, holders, failing, lag_ms, bytes, held_deletions }
     Drive { dir, device, model, serial, smart_warnings }

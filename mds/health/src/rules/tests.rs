@@ -145,6 +145,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MdsDiskFull, "degraded", "MDS#3", |_, f| f.full_mds = vec![MdsId(3)]),
         (MetadataFull, "degraded", "no file", |_, f| f.refuses_metadata = true),
         (MetadataOutdated, "degraded", "older", |_, f| f.is_old_copy = true),
+        (MetadataUnchecked, "degraded", "no holder", |_, f| f.unchecked_log = Some("no holder".into())),
         (RecoveryWaiting, "degraded", "recovered", |_, f| f.recovery_waits = true),
         (MdsPathBroken, "degraded", ") can't reach MDS#3", |_, f| f.mds_paths = vec![(MdsId(2), MdsId(3))]),
         (MasterPathBroken, "degraded", "the master on 10.0.0.1 and 10.0.0.2, host4 (10.0.1.4)", |s, f| {

@@ -8,11 +8,11 @@ use crate::master::servers::registry::{CsRegistry, Registration};
 use crate::server::Context;
 use crate::state::{State, config};
 use shards::mutant::{Mutant, on};
-use shards::{Buf, ConnId, Timestamp};
+use shards::{Buf, ConnId, Io, Timestamp};
 use std::collections::VecDeque;
 use wire::archive::{ArchiveCommand, ArchiveReply, ArchiveStat};
 use wire::cs_api::CsCommand;
-use wire::{ChunkId, ClusterId, CsId, Frame, Head, Kind, ShardIndex};
+use wire::{ChunkId, CsId, Frame, Head, Kind, ShardIndex};
 
 #[derive(Default)]
 pub struct Archiving {
@@ -23,13 +23,15 @@ pub struct Archiving {
     repeated_at: u64,
 }
 
-fn is_on(state: &State) -> bool {
+pub(super) fn is_on(state: &State) -> bool {
     state.cluster().config_number(config::ARCHIVE_COPIES) > 0
 }
 
-/// The identity under which to archive. A state that is an old copy must not replace the archive of a newer one.
-fn history(state: &State, registry: &CsRegistry) -> Option<ClusterId> {
-    state.cluster_info().id.filter(|_| !registry.is_old_copy())
+/// What the master archives, and the I/O beside it.
+pub(super) fn source<'a>(cx: &'a mut Context<'_>) -> (Source<'a>, &'a mut dyn Io) {
+    let history = cx.state.cluster_info().id.expect("a master's state has an identity");
+    let (state, hashes, removed) = (cx.state, cx.hashes, cx.removed);
+    (Source { state, log: cx.consensus.store(), hashes, removed, history }, cx.io)
 }
 
 impl Archiving {
@@ -48,9 +50,10 @@ impl Archiving {
     }
 
     pub fn tick(&mut self, pool: &Pool, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if let Some(history) = history(cx.state, registry) {
-            let source = Source { state: cx.state, log: cx.consensus.store(), removed: cx.removed, history };
-            let commands = self.archiver.tick(pool.servers(), registry.in_grace(cx.now()), source, cx.io);
+        // A state that is an old copy must not replace the archive of a newer one.
+        if !registry.is_old_copy() {
+            let (source, io) = source(cx);
+            let commands = self.archiver.tick(pool.servers(), registry.in_grace(io.now()), source, io);
             send(commands, cx);
         }
         self.release(registry, cx);
@@ -67,9 +70,9 @@ impl Archiving {
         if let ArchiveReply::Failed { detail, .. } = &reply {
             tracing::warn!(cs = from.0.0, detail, "archive_not_stored");
         }
-        if let Some(history) = history(cx.state, registry) {
-            let source = Source { state: cx.state, log: cx.consensus.store(), removed: cx.removed, history };
-            let commands = self.archiver.on_reply(from, reply, pool.servers(), source, cx.io);
+        if !registry.is_old_copy() {
+            let (source, io) = source(cx);
+            let commands = self.archiver.on_reply(from, reply, pool.servers(), source, io);
             send(commands, cx);
         }
         self.release(registry, cx);
@@ -133,9 +136,9 @@ impl Archiving {
 }
 
 /// The commands have no request id, so a shard's heartbeat need not account for them.
-fn send(commands: Vec<(ConnId, ArchiveCommand)>, cx: &mut Context<'_>) {
+pub(super) fn send(commands: Vec<(ConnId, ArchiveCommand)>, cx: &mut Context<'_>) {
     for (conn, command) in commands {
-        let meta = wire::encode!(&CsCommand::Archive(Box::new(command)));
+        let meta = wire::encode!(&CsCommand::Archive(Box::new(command.packed())));
         cx.net.send(conn, &Frame::new(Head::new(Kind::CsCommand, 0), &meta, Buf::empty()), cx.io);
     }
 }

@@ -8,6 +8,7 @@ pub mod events;
 pub mod health;
 pub mod leadership;
 pub mod license;
+pub mod log_check;
 pub mod nodes;
 pub mod quorum;
 pub mod recovery;

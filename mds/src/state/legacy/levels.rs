@@ -172,6 +172,7 @@ stored_levels! {
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
         L9: Counts, Spaces, Usage(inner), Seats, Sites, Audit;
+        L10: LogHash;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

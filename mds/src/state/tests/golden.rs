@@ -754,6 +754,24 @@ fn state_at_level_9() -> State {
     state
 }
 
+/// Also has the records of level 10.
+fn state_at_level_10() -> State {
+    let mut state = state_at_level_9();
+    raise_level(&mut state, FeatureLevel::L10);
+    load(&mut state, [Block::LogHash(0x0102_0304_0506_0708)]);
+    state
+}
+
+#[test]
+fn the_hash_of_the_log_begins_at_level_10_and_is_pinned() {
+    let hash_behind = |mut state: State| {
+        state.apply(7, &Command::internal(3, Internal::Noop));
+        state.hash_entry(b"entry");
+        state.log_hash()
+    };
+    assert_eq!([state_at_level_9(), state_at_level_10()].map(hash_behind), [0, 0xb0c2_fb7b_44da_e250]);
+}
+
 fn audit_author() -> crate::state::Author {
     let shown = wire::mds_api::AuditAuthor {
         node: Some(NodeId(1)),
@@ -777,7 +795,7 @@ fn the_author_of_an_entry_has_its_golden_bytes() {
 fn every_snapshot_record_has_its_golden_bytes() {
     let states = [
         state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
-        state_at_level_7(), state_at_level_8(), state_at_level_9(),
+        state_at_level_7(), state_at_level_8(), state_at_level_9(), state_at_level_10(),
     ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
@@ -797,6 +815,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
         | Counts | Spaces | Usage | Seats | Sites | Audit
+        | LogHash
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

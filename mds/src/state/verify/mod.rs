@@ -17,6 +17,7 @@ use wire::FileId;
 pub(in crate::state) fn verify_state(state: &State) -> Vec<Violation> {
     let State {
         applied: _,
+        log_hash: _,
         namespace,
         chunks,
         leases,

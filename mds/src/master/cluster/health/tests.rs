@@ -80,7 +80,7 @@ impl Script {
         } else if frame.head.kind == Kind::CsCommand
             && let Ok(CsCommand::Archive(command)) = decode!(CsCommand, &frame.meta)
         {
-            match (*command, &mut self.archive) {
+            match (command.unpacked(), &mut self.archive) {
                 (ArchiveCommand::Write { slot, head: Some(head), .. }, Some(slots)) => {
                     slots[usize::from(slot)] = SlotContents::Complete(head)
                 }
@@ -90,7 +90,7 @@ impl Script {
                 _ => {}
             }
             let reply = match self.archive {
-                Some(slots) => ArchiveReply::Slots { slots: slots.into(), membership: None },
+                Some(slots) => ArchiveReply::of_slots(slots.into(), None),
                 None => ArchiveReply::Failed { status: wire::Status::IoError, detail: String::new() },
             };
             self.tell(&CsRequest::Archive(Box::new(reply)), io);
@@ -680,6 +680,31 @@ fn what_chunk_servers_report_of_their_disks() {
     assert_eq!(c.expect(&[HealthUnknown]).status, "unknown");
     (1..=3).for_each(|n| c.restart_cs(CsId(n.into()), on_host(n)));
     c.expect(&[]);
+}
+
+#[test]
+fn after_a_cold_start_without_chunk_servers_only_the_administrator_ends_the_wait() {
+    let mut c = Cluster::new(1, 3);
+    c.world.crash(c.mds[0], CrashKind::Process);
+    c.world.crash(c.tool, CrashKind::Process);
+    (1..=3).for_each(|cs| c.stop_cs(CsId(cs)));
+    c.start_mds(0);
+    c.run(60);
+    c.start_script(c.tool, Peer::Tool, None);
+    let is_raised =
+        |c: &mut Cluster| c.health().conditions.iter().any(|raised| raised.code == MetadataUnchecked.name());
+    assert!(is_raised(&mut c));
+    let resolve = MdsRequest::Resolve { path: "/file".into() };
+    c.world.message::<Script>(c.tool, Order::Ask(resolve.clone()));
+    c.run(1);
+    let reply = &c.world.node::<Script>(c.tool).unwrap().reply;
+    assert!(
+        matches!(reply, Some(MdsReply::Failed { status: wire::Status::NotReady, detail, .. }) if detail.contains("0 of 3")),
+        "{reply:?}"
+    );
+    c.set("mds.archive.copies", 0);
+    c.ask(resolve);
+    assert!(!is_raised(&mut c));
 }
 
 #[test]

@@ -88,6 +88,7 @@ fn a_forced_removal_tells_replicas_that_are_down_from_missing_ones() {
 #[test]
 fn a_forced_removal_that_the_next_master_refuses_says_that_the_server_is_draining() {
     let mut c = with_many_chunks();
+    c.set("mds.archive.copies", 0); // The next master serves without chunk servers.
     begin_forced_removal(&mut c);
     c.world.run_for(Duration::from_millis(300));
     c.world.crash(c.mds[0], CrashKind::Process);
