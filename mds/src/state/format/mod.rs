@@ -99,6 +99,7 @@ pub(in crate::state) enum Block {
     // Level 10.
     LackingDomains(Vec<ChunkId>),
     DefaultReplicas(u8),
+    LogHash(u64),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

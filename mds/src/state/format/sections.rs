@@ -65,6 +65,7 @@ pub(in crate::state) enum Order {
     RingPositions,
     Sites,
     Audit,
+    LogHash,
     End,
 }
 

@@ -765,11 +765,23 @@ fn state_at_level_9() -> State {
     state
 }
 
+/// Also has the records of level 10.
 fn state_at_level_10() -> State {
     let mut state = state_at_level_9();
     raise_level(&mut state, FeatureLevel::L10);
     load(&mut state, [Block::LackingDomains(vec![ChunkId(1)]), Block::DefaultReplicas(2)]);
+    load(&mut state, [Block::LogHash(0x0102_0304_0506_0708)]);
     state
+}
+
+#[test]
+fn the_hash_of_the_log_begins_at_level_10_and_is_pinned() {
+    let hash_behind = |mut state: State| {
+        state.apply(7, &Command::internal(3, Internal::Noop));
+        state.hash_entry(b"entry");
+        state.log_hash()
+    };
+    assert_eq!([state_at_level_9(), state_at_level_10()].map(hash_behind), [0, 0xb0c2_fb7b_44da_e250]);
 }
 
 fn audit_author() -> crate::state::Author {
@@ -816,6 +828,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Attachments | Migrations | Suspensions | Successors
         | Counts | Spaces | Usage | Seats | Sites | Audit
         | LackingDomains | DefaultReplicas
+        | LogHash
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {
