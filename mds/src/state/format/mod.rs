@@ -100,6 +100,7 @@ pub(in crate::state) enum Block {
     LackingDomains(Vec<ChunkId>),
     DefaultReplicas(u8),
     LogHash(u64),
+    TokenPurposes(Vec<(wire::token::TokenId, stored::TokenPurpose)>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
