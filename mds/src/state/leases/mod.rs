@@ -36,11 +36,8 @@ use holdings::Holdings;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::mutant::{Mutant, on};
 use wire::cs_api::MOST_REVOKED;
-use wire::mds_api::{ClientInfo, Generation, LeaseMode, MdsReply};
+use wire::mds_api::{ClientInfo, Generation, LeaseMode, MOST_ANSWERS, MdsReply};
 use wire::{ClientId, FileId, LeaseId, Status};
-
-/// Answers remembered for each session.
-const MOST_ANSWERS: usize = 512;
 
 #[derive(Clone)]
 pub(in crate::state) struct Session {
