@@ -869,7 +869,10 @@ mod tests {
     #[test]
     fn a_target_that_names_nobody_admits_nobody() {
         let closed = One(TargetInfo { is_open: false, ..open().0 });
-        assert_eq!(refusal(login().request(&head(1, Some(3)), NAMES.as_bytes(), &closed)), Refusal::Forbidden);
+        assert_eq!(
+            refusal(login().request(&head(1, Some(3)), NAMES.as_bytes(), &closed)),
+            Refusal::Forbidden
+        );
     }
 
     #[test]

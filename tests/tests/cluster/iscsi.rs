@@ -482,7 +482,8 @@ fn a_target_admits_nobody_until_it_is_told_whom() {
     let c = cluster("iscsi-closed");
     let (port, gateway) = (free_ports(), Gateway::start(&c, "a"));
     let iqn = gateway.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{port}")]);
-    let refusals = || [FRIEND, "iqn.2026-11.test:i"].map(|name| Initiator::login(port, name, iqn.trim(), None).err());
+    let refusals =
+        || [FRIEND, "iqn.2026-11.test:i"].map(|name| Initiator::login(port, name, iqn.trim(), None).err());
     let only_friend = [None, Some(0x0202)];
     gateway.refused(&["start", "-t", "vm"], &["nobody could log in", "--initiator", "--open"]);
     gateway.admin(&["start", "-t", "vm", "--open"]);

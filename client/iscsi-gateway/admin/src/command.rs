@@ -7,7 +7,9 @@ pub use arguments::*;
 
 use crate::control::{self, Reply, Request};
 use crate::gateway::GatewayState;
-use crate::record::{AccountRecord, Admission, Lun, MAX_LUNS, Target, Way, check_iqn, check_secret, check_user};
+use crate::record::{
+    AccountRecord, Admission, Lun, MAX_LUNS, Target, Way, check_iqn, check_secret, check_user,
+};
 use crate::store::Store;
 use crate::{Error, Result};
 use comfy_table::{Table, presets};

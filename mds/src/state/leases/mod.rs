@@ -257,6 +257,12 @@ impl Leases {
         self.revoked.iter().map(|(l, _)| *l).collect()
     }
 
+    /// Recently revoked leases whose sessions have ended. Those that a successor has replaced belong to no session.
+    pub fn revoked_of_ended_sessions(&self) -> impl Iterator<Item = LeaseId> + '_ {
+        let has_ended = |client: ClientId| client != ClientId(0) && !self.session_exists(client);
+        self.revoked.iter().filter(move |(_, client)| has_ended(*client)).map(|(lease, _)| *lease)
+    }
+
     /// Recently revoked leases of a session, for KeepAlive.
     pub fn revoked_of(&self, client: ClientId) -> Vec<LeaseId> {
         self.revoked.iter().filter(|(_, c)| *c == client).map(|(l, _)| *l).collect()

@@ -41,7 +41,8 @@ pub(crate) use chunks::{
     chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, missing_chunks,
 };
 pub(crate) use exports::{
-    exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export, targets_left_open,
+    exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
+    targets_left_open,
 };
 pub(crate) use families::{
     NEIGHBOURS, extent_sharers, extent_sources, homes_of_related_clones, kept_extent_sources,
