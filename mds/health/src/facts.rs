@@ -110,6 +110,8 @@ pub struct Facts {
     pub versions: Option<Versions>,
     /// Exports whose programs do not serve them, each with its file. Only the first ones have a path.
     pub unserved: Vec<(String, Export)>,
+    /// The directories of started iSCSI targets that admit everybody, although nobody has said so. Only the first ones have a path.
+    pub open_targets: Vec<String>,
     pub fenced_hosts: Vec<String>,
     /// The ids of the lasting tokens that both admit hosts and open the HTTP API.
     pub unrestricted_tokens: Vec<String>,

@@ -594,6 +594,7 @@ impl Rules<'_> {
             "these tokens both admit hosts and open the HTTP API: ",
             tokens,
         );
+        self.raise_for(Code::TargetOpen, "iSCSI targets admit everybody: ", facts.open_targets.clone());
         self.raise_for(Code::HostFenced, "fenced: ", facts.fenced_hosts.clone());
         let quarantined = facts.quarantined.iter().map(|(path, host)| format!("{path} on {host}"));
         self.raise_for(

@@ -140,6 +140,7 @@ impl Report<'_, '_> {
             unrestricted_tokens: queries::tokens_without_purpose(cx.state, cx.wall_ms() + SHORT_TOKEN_MS)
                 .map(|id| id.to_string())
                 .collect(),
+            open_targets: self.open_targets(shows_paths),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
             maintenance: maintenance.iter().map(|m| m.host.clone()).collect(),
             services_in_maintenance: maintenance
@@ -246,6 +247,15 @@ impl Report<'_, '_> {
         let unserved = exports.filter(|(file, export)| !services.is_served(*file, export));
         let named = |(at, (file, export))| (self.name(file, shows_paths && at < health::MAX_NAMED), export);
         unserved.enumerate().map(named).collect()
+    }
+
+    fn open_targets(&self, shows_paths: bool) -> Vec<String> {
+        // An upgrade goes on to the next host only while the cluster is healthy.
+        if !self.cx.state.level().has(wire::level::Feature::OpenTargetWarning) {
+            return Vec::new();
+        }
+        let named = |(at, directory)| self.name(directory, shows_paths && at < health::MAX_NAMED);
+        queries::targets_left_open(self.cx.state).enumerate().map(named).collect()
     }
 
     fn quarantined(&self, shows_paths: bool) -> Vec<(String, String)> {

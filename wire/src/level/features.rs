@@ -32,6 +32,7 @@ features! {
     L10 EncryptionByDefault "encryption by default";
     L10 KeyRequired "a chunk server that requires its key";
     L10 TokenPurposes "a token with one purpose";
+    L10 OpenTargetWarning "the warning about open iSCSI targets";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

@@ -45,6 +45,7 @@ pub(crate) use chunks::{
 pub(crate) use domains::{domain_of, lack_domains, required_spread, spread};
 pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
+    targets_left_open,
 };
 pub(crate) use families::{
     NEIGHBOURS, extent_sharers, extent_sources, homes_of_related_clones, kept_extent_sources,
