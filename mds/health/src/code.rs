@@ -165,6 +165,8 @@ codes! {
         "give the schedules longer periods or fewer rules, or the metadata servers faster disks";
     SnapshotFailed "SNAPSHOT_FAILED" Warning
         "remove the cause: the master tries again every minute, and keeps the older snapshots meanwhile";
+    MirrorConflict "MIRROR_CONFLICT" Error
+        "stop the guests of one side, and run 'mirror demote' there (with --discard on the newer side); then mirror to it";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     CopyAbandoned "COPY_ABANDONED" Warning

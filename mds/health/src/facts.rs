@@ -80,6 +80,8 @@ pub struct Facts {
     pub archive: Option<ArchiveStat>,
     /// Mirrors whose copies are older than they may be: the path, if it may be shown, and the lag.
     pub late_mirrors: Vec<(String, Duration)>,
+    /// Mirrors whose two sides are both primaries, and whether this side is the older one.
+    pub mirror_conflicts: Vec<(String, bool)>,
     /// The staging directories of imports and restores that nobody has gone on with, and for how long.
     pub abandoned_copies: Vec<(String, Duration)>,
     /// Files and directories whose last backup is older than it may be, with its age if there is one.
@@ -90,8 +92,8 @@ pub struct Facts {
     pub incomplete_backups: Vec<(String, u64)>,
     /// Servers whose clocks disagree with most others, and how many milliseconds they are ahead.
     pub skewed_clocks: Vec<(ClockOwner, i64)>,
-    /// The master's clock was set forward by this much, and the trash keeps what has expired by the new time.
-    pub clock_step_ms: Option<i64>,
+    /// The clocks have jumped forward by this much, and what has expired by that alone is kept.
+    pub clock_step_ms: Option<u64>,
     /// A recovered master does not serve clients yet, or does not know where some chunks are.
     pub recovery_waits: bool,
     /// Files that are marked as doubtful, and the paths of the first ones.

@@ -449,9 +449,10 @@ impl Rules<'_> {
         let skewed: Vec<String> = self.facts.skewed_clocks.iter().map(skewed).collect();
         match self.facts.clock_step_ms.filter(|_| skewed.is_empty()) {
             Some(step_ms) => {
-                let step = rounded(Duration::from_millis(step_ms.unsigned_abs()));
-                let cause =
-                    format!("the master's clock was set forward by {step}: the trash ignores that for a day");
+                let step = rounded(Duration::from_millis(step_ms));
+                let cause = format!(
+                    "the master's clock was set forward by {step}, or the cluster was stopped for so long: nothing expires by that"
+                );
                 self.raise(Code::ClockSkew, &cause);
             }
             None => {
@@ -534,6 +535,12 @@ impl Rules<'_> {
                 self.raise(code, &format!("{cause}: {}", listed(paths.iter().map(counted).collect())));
             }
         }
+        let side = |(path, is_older): &(String, bool)| match is_older {
+            true => format!("{path} (the older side, which opens nothing new for writing)"),
+            false => format!("{path} (the newer side)"),
+        };
+        let sides = facts.mirror_conflicts.iter().map(side).collect();
+        self.raise_for(Code::MirrorConflict, "both sides of a mirror are promoted: ", sides);
         if !facts.late_mirrors.is_empty() {
             let late = |(path, lag): &(String, Duration)| format!("{path} by {}", rounded(*lag));
             let cause = format!("the mirror lags: {}", listed(facts.late_mirrors.iter().map(late).collect()));

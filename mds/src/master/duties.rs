@@ -100,9 +100,11 @@ impl Master {
         }
         removal::drop_drained(cx);
         removal::forget_deletions(cx);
+        cx.log_running_time();
         super::files::trash::expire(cx);
         if !self.registry.is_old_copy() && !self.registry.in_grace(now) {
-            self.early_expiry.step(self.topology.pool(), &self.repair, cx);
+            self.early_expiry.step(self.topology.pool(), &self.repair, &self.sessions, cx);
+            self.kept_snapshots.tick(&self.sessions, cx);
         }
         super::clients::volume_list::advance_scan(self, cx);
         super::chunks::salvage::reclaim(&self.registry, cx);

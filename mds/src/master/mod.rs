@@ -91,6 +91,7 @@ pub struct Master {
     repair: Repair,
     copy_rates: cluster::copy_rates::CopyRates,
     early_expiry: files::trash::EarlyExpiry,
+    kept_snapshots: files::kept_snapshots::KeptSnapshots,
     coding: chunks::coding::Coding,
     evacuations: Evacuations,
     stop_grants: clients::hosts::StopGrants,

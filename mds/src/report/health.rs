@@ -102,12 +102,17 @@ impl Report<'_, '_> {
             archive: (self.archive.has_had_servers(now) && !registry.is_old_copy())
                 .then(|| self.archive.stat(cx.state, now)),
             late_mirrors: self.late_mirrors(shows_paths),
+            mirror_conflicts: self.with_paths(
+                shows_paths,
+                queries::mirror_conflicts(cx.state)
+                    .map(|(directory, side)| (directory, side == wire::mds_api::MirrorConflict::Older)),
+            ),
             abandoned_copies: self.with_paths(shows_paths, abandoned_copies),
             overdue_backups: self.overdue_backups(shows_paths),
             damaged_backups: self.with_paths(shows_paths, super::backups::damaged(self.cx.state)),
             incomplete_backups: self.with_paths(shows_paths, super::backups::incomplete(self.cx.state)),
             skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
-            clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),
+            clock_step_ms: self.clock_jump_ms(),
             recovery_waits: cx.state.recovery().is_some_and(|open| {
                 !open.is_serving
                     || open.waiting_chunks > 0
@@ -243,10 +248,17 @@ impl Report<'_, '_> {
         self.volumes.quarantined().enumerate().map(named).collect()
     }
 
-    fn clock_keeps_trash(&self) -> bool {
-        let state = self.cx.state;
-        state.namespace().trash().has_expired(self.cx.wall_ms())
-            && !state.namespace().trash().has_expired(self.cx.earliest_ms())
+    /// A jump of the clocks, if anything that is kept for a time would be gone by it.
+    fn clock_jump_ms(&self) -> Option<u64> {
+        let (cx, state, wall_ms) = (&self.cx, self.cx.state, self.cx.wall_ms());
+        let jump_ms = cx.clocks.jump_ms(state.cluster().running_time(), wall_ms, cx.now())?;
+        let removed =
+            state.namespace().trash().due_at(wall_ms).next().map(|(_, since, until)| (since, until));
+        let kept = queries::kept_snapshots(state, Default::default())
+            .next()
+            .map(|kept| (kept.since_ms, kept.until_ms));
+        let is_held = |(since_ms, until_ms)| until_ms <= wall_ms && !cx.is_over(since_ms, until_ms);
+        removed.into_iter().chain(kept).any(is_held).then_some(jump_ms)
     }
 
     fn late_mirrors(&self, shows_paths: bool) -> Vec<(String, Duration)> {

@@ -4,10 +4,16 @@
 //! then tells two times: the new one, and the one that it would show without the step. The clocks of all hosts give a
 //! span. Data goes only when the earliest time of the span says so, and its retention begins at the latest.
 //!
+//! All clocks can be wrong together, or be wrong at a start, when no step shows. So a retention must also have passed in
+//! *running time*: the time of the monotonic clocks, which the master logs together with each jump of the wall clocks
+//! ([`RunningTime`]). Every server counts on from the last entry, so a change of master loses none of it.
+//!
 //! Invariants:
+//! - between any entry and now, no more running time is counted than has really passed;
 //! - the earliest time is not after this server's clock, nor after those of half of the hosts;
 //! - a step counts only after [`STEP_BELIEVED_AFTER`], or once hosts whose clocks were not set confirm it.
 
+use crate::state::{Moment, RunningTime};
 use health::ClockOwner;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
@@ -22,8 +28,10 @@ pub const MAX_SKEW_MS: i64 = 2 * CLOCK_EVERY.as_millis() as i64;
 const STEP_BELIEVED_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// A clock that is not reported for this long no longer counts.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
-/// Long enough for the time service of a host that has booted with a wrong clock.
-const SETTLED_AFTER: Duration = Duration::from_secs(3600);
+/// The most running time that is lost when all metadata servers stop.
+const LOG_EVERY_MS: u64 = 300_000;
+/// A shorter jump is taken for a restart.
+const REPORTED_JUMP_MS: u64 = 3_600_000;
 const UPDATE_EVERY: Duration = Duration::from_secs(1);
 
 /// A wall clock, by how far it is ahead of this server's monotonic clock.
@@ -81,12 +89,14 @@ pub struct Clocks {
     /// What at least half of the hosts have reached, and have not passed. `None` without another host.
     of_hosts: Option<Span>,
     update_at: Timestamp,
+    /// The running time in the state, and when this server first saw it there.
+    logged: (u64, Timestamp),
 }
 
 impl Clocks {
     pub fn new(host: IpAddr, wall_ms: u64, now: Timestamp) -> Clocks {
         let own = Clock::new(wall_ms, now);
-        Clocks { own, host, others: BTreeMap::new(), of_hosts: None, update_at: now }
+        Clocks { own, host, others: BTreeMap::new(), of_hosts: None, update_at: now, logged: (0, now) }
     }
 
     /// A server on `host` has reported its clock.
@@ -141,13 +151,33 @@ impl Clocks {
         (time_ms(own.0.min(hosts.0)), time_ms(own.1.max(hosts.1)))
     }
 
-    /// The time at which this server started, as long as nothing shows that its clock was right then: no other host
-    /// is heard, and its time service may not have run yet.
-    pub fn unconfirmed_start_ms(&self, now: Timestamp) -> Option<u64> {
-        let is_confirmed = self.of_hosts.is_some()
-            || now.since(self.own.first_read) >= SETTLED_AFTER
-            || on(Mutant::TrustOneClock);
-        (!is_confirmed).then(|| (self.own.span().0 + monotonic_ms(self.own.first_read)).max(0) as u64)
+    pub fn follow(&mut self, logged: &RunningTime, now: Timestamp) {
+        if self.logged.0 != logged.total_ms() {
+            self.logged = (logged.total_ms(), now);
+        }
+    }
+
+    fn moment(&self, logged: &RunningTime, wall_ms: u64, now: Timestamp) -> Moment {
+        let (total_ms, seen) = self.logged;
+        let since_ms = if total_ms == logged.total_ms() { now.since(seen).as_millis() as u64 } else { 0 };
+        Moment { running_ms: logged.total_ms() + since_ms, wall_ms: self.span_ms(wall_ms, now).1 }
+    }
+
+    /// The present moment, if it is time to log it.
+    pub fn due_for_log(&self, logged: &RunningTime, wall_ms: u64, now: Timestamp) -> Option<Moment> {
+        let moment = self.moment(logged, wall_ms, now);
+        (!logged.explains(moment) || moment.running_ms >= logged.total_ms() + LOG_EVERY_MS).then_some(moment)
+    }
+
+    /// For how long the cluster has surely run since its clocks showed `since_ms`.
+    pub fn run_since_ms(&self, since_ms: u64, logged: &RunningTime, wall_ms: u64, now: Timestamp) -> u64 {
+        if on(Mutant::TrustOneClock) || on(Mutant::RunningTimeIsIgnored) {
+            return u64::MAX;
+        }
+        let moment = self.moment(logged, wall_ms, now);
+        // Until a time is logged, only that since this server's start counts.
+        let then_ms = logged.at(since_ms).unwrap_or_else(|| moment.running_at(since_ms).max(0));
+        (i128::from(moment.running_ms) - then_ms).try_into().unwrap_or(0)
     }
 
     /// Whether a server that has been the master for this long has heard the clock of another host, or has none to wait for.
@@ -169,9 +199,14 @@ impl Clocks {
         clocks.into_iter().map(|(owner, offset_ms)| (owner, offset_ms - median_ms)).collect()
     }
 
-    /// How far this server's clock was set forward, while that step is in doubt.
-    pub fn step_ms(&self) -> Option<i64> {
-        self.own.step.map(|(without_ms, _)| self.own.offset_ms - without_ms)
+    /// How far the clocks have jumped forward within the last day of running time.
+    pub fn jump_ms(&self, logged: &RunningTime, wall_ms: u64, now: Timestamp) -> Option<u64> {
+        let step_ms =
+            self.own.step.and_then(|(without_ms, _)| (self.own.offset_ms - without_ms).try_into().ok());
+        let moment = self.moment(logged, wall_ms, now);
+        let since_ms = moment.running_ms.saturating_sub(STEP_BELIEVED_AFTER.as_millis() as u64);
+        step_ms
+            .or(Some(logged.gained_ms(since_ms, moment)).filter(|gained_ms| *gained_ms >= REPORTED_JUMP_MS))
     }
 }
 
@@ -227,7 +262,8 @@ mod tests {
             let (mut rig, doubt) = (Rig::new(0), (step_s.min(0), step_s.max(0)));
             assert_eq!(rig.errors(step_s), doubt, "before the next tick");
             assert_eq!(rig.after(1, step_s, &[]), doubt);
-            assert_eq!(rig.clocks.step_ms(), Some(step_s * 1000));
+            let jump_ms = rig.clocks.jump_ms(&RunningTime::default(), wall_ms(1, step_s), rig.now());
+            assert_eq!(jump_ms, u64::try_from(step_s * 1000).ok());
             assert_eq!(rig.after(1, 0, &[]), (0, 0));
             assert_eq!(rig.after(1, step_s, &[]), doubt);
             assert_eq!(rig.after(DAY_S - 1, step_s, &[]), doubt);
@@ -278,11 +314,11 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_confirmed_by_another_host_or_by_an_hour() {
-        for (seconds, cs, is_confirmed) in [(1, 1, false), (1, 10, true), (3600, 1, true)] {
-            let mut rig = Rig::new(0);
-            rig.after(seconds, 0, &[(cs, 0)]);
-            assert_eq!(rig.clocks.unconfirmed_start_ms(rig.now()), (!is_confirmed).then_some(wall_ms(0, 0)));
-        }
+    fn without_a_logged_time_only_that_since_the_start_counts() {
+        let mut rig = Rig::new(30 * DAY_S);
+        rig.after(60, 30 * DAY_S, &[(10, 30 * DAY_S)]);
+        let (nothing, now_ms) = (RunningTime::default(), wall_ms(60, 30 * DAY_S));
+        let run_ms = |since_ms| rig.clocks.run_since_ms(since_ms, &nothing, now_ms, rig.now());
+        assert_eq!([wall_ms(0, 0), now_ms - 5000, now_ms + 5000].map(run_ms), [60_000, 5000, 0]);
     }
 }

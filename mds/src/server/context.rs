@@ -52,7 +52,7 @@ impl Context<'_> {
         self.io.wall_ms()
     }
 
-    /// The time that has surely passed, whichever clock is wrong. Data is deleted by this.
+    /// The time that has surely passed, unless the clocks of most hosts are wrong.
     pub fn earliest_ms(&self) -> u64 {
         self.clocks.span_ms(self.wall_ms(), self.now()).0
     }
@@ -60,6 +60,25 @@ impl Context<'_> {
     /// The latest time that it may be. A retention begins at this.
     pub fn latest_ms(&self) -> u64 {
         self.clocks.span_ms(self.wall_ms(), self.now()).1
+    }
+
+    /// Whether the cluster has run for as long as lies between these times, since the first.
+    pub fn has_run(&self, since_ms: u64, until_ms: u64) -> bool {
+        let logged = self.state.cluster().running_time();
+        self.clocks.run_since_ms(since_ms, logged, self.wall_ms(), self.now())
+            >= until_ms.saturating_sub(since_ms)
+    }
+
+    /// Whether a retention is over, whichever clocks are wrong. Data is deleted by this.
+    pub fn is_over(&self, since_ms: u64, until_ms: u64) -> bool {
+        until_ms <= self.earliest_ms() && self.has_run(since_ms, until_ms)
+    }
+
+    pub fn log_running_time(&mut self) {
+        let due = self.clocks.due_for_log(self.state.cluster().running_time(), self.wall_ms(), self.now());
+        if let Some(moment) = due.filter(|_| self.state.level().has(wire::Feature::RunningTime)) {
+            self.propose_own(Internal::Ran(moment));
+        }
     }
 
     pub fn encrypts(&self) -> bool {

@@ -294,6 +294,7 @@ impl Server {
         }
         self.state.advance_backlogs();
         self.clocks.tick(io.wall_ms(), now);
+        self.clocks.follow(self.state.cluster().running_time(), now);
         // Before raft's tick, which may forget the servers it heard from: votes and hand-over depend on them.
         if let (Some(master), mut cx) = self.with_context(io) {
             master.tick(&mut cx);

@@ -364,6 +364,7 @@ impl State {
                 tables.cluster.set_ring_positions(ring_positions, tables.effects)
             }
             Internal::Sites(op) => site_op(tables.cluster, now, op, tables.effects)?,
+            Internal::Ran(now) => tables.cluster.running_time_mut().note(*now),
             Internal::JournalsAt { journals } => tables.cluster.note_journals(journals),
             Internal::Stamped { cs } => tables.cluster.note_stamped(cs),
             &Internal::SetMds { id, addr, raft_addr } => {

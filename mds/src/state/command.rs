@@ -383,6 +383,8 @@ pub enum Internal {
         ring_positions: Vec<super::PositionChange>,
     },
     Sites(Box<super::SiteOp>),
+    // Level 10.
+    Ran(super::Moment),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

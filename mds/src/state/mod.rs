@@ -66,6 +66,7 @@ pub(crate) use cluster::{
     no_such_mds,
 };
 pub(crate) use cluster::{MdsPlace, SiteOp, TwoSites};
+pub(crate) use cluster::{Moment, RunningTime};
 pub use cluster::{Site, room_of};
 pub use command::{Command, Op, Placement, SetAction, SetChange};
 pub(crate) use command::{CommandError, Internal};

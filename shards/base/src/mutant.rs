@@ -297,6 +297,8 @@ pub enum Mutant {
     KeepDuplicates,
     /// The master deletes by its own clock alone.
     TrustOneClock,
+    /// A retention ends by the wall clocks alone.
+    RunningTimeIsIgnored,
     /// The servers of a host in maintenance go offline like others, and their replicas are rebuilt.
     RebuildInMaintenance,
     /// The master lets a host stop without regard to the hosts that it has let stop already.

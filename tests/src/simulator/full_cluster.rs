@@ -124,11 +124,39 @@ pub fn rack_of_a_full_cluster_is_lost(seed: u64) -> Result<(), String> {
     image.verify(cluster)
 }
 
-fn files_in_trash(cluster: &mut Cluster) -> Result<u64, String> {
+pub(super) fn files_in_trash(cluster: &mut Cluster) -> Result<u64, String> {
     match cluster.ask(MdsRequest::Trash(Box::new(TrashRequest::Totals)))? {
         MdsReply::Trash(page) => Ok(page.totals.files),
         other => Err(format!("trash: {other:?}")),
     }
+}
+
+/// A mirror's kept snapshots give up as much as new data needs, and no more.
+pub fn kept_snapshots_yield_to_new_data(seed: u64) -> Result<(), String> {
+    let cluster = &mut cluster_of(seed, 3)?;
+    let admin = cluster.admin;
+    let directory = super::hosts::mkdir(cluster, admin, "copy")?;
+    cluster.set_property(ROOT, TRASH, "0")?;
+    for (number, (name, chunks)) in (0..).zip([("empty", 0), ("older", 24), ("newer", 10)]) {
+        let image = Image::new(cluster, name, chunks)?;
+        let clone =
+            MdsRequest::Clone { client: ClientId(0), file: image.file, parent: directory, name: name.into() };
+        cluster.ask(clone)?;
+        image.remove(cluster, name)?;
+        cluster.keep_snapshot(directory, number)?;
+        cluster.admin("remove", |done| Call::Unlink { parent: directory, name: name.into(), done })?;
+    }
+    let kept = |cluster: &mut Cluster| {
+        ["kept-0", "kept-1", "kept-2"]
+            .map(|name| cluster.ask(MdsRequest::Resolve { path: format!("/copy@{name}") }).is_ok())
+    };
+    let mut image = Image::new(cluster, "image", 20)?;
+    cluster.run_for(QUIET)?;
+    require(kept(cluster) == [true; 3], "kept snapshots are deleted although there is room")?;
+    image.grow(cluster, 20)?;
+    cluster.run_for(QUIET)?;
+    require(kept(cluster) == [true, false, true], "not just the oldest snapshot with data has given way")?;
+    image.verify(cluster)
 }
 
 /// The trash gives up as much as new data needs and no more, or nothing if the administrator says so.

@@ -267,6 +267,26 @@ impl Cluster {
         Ok(())
     }
 
+    /// Takes a snapshot, and keeps it for a day as a mirror does.
+    pub(super) fn keep_snapshot(&mut self, file: FileId, number: u64) -> Result<(), String> {
+        self.keep_snapshot_as(self.admin, file, number)
+    }
+
+    fn keep_snapshot_as(&mut self, host: HostId, file: FileId, number: u64) -> Result<(), String> {
+        let mut ask = |request| self.client_does(host, "ask", |done| Call::Mds { request, done });
+        let (id, name) = (created(ask(creation(file, number))?)?.id, format!("kept-{number}"));
+        ask(wire::mds_api::MirrorRequest::Keep { client: ClientId(0), file, id, name, keep_s: 86_400 }.into())
+            .map(drop)
+    }
+
+    /// Lets a long time pass at little cost. The metadata servers count it as running time.
+    pub(super) fn stand_still(&mut self, time: Duration) -> Result<(), String> {
+        let hosts: Vec<_> = self.world.hosts().collect();
+        hosts.into_iter().for_each(|host| self.world.pause(host, time));
+        self.world.run_for(time);
+        self.run_for(Duration::from_secs(30))
+    }
+
     pub(super) fn set_up_housekeeping(&mut self, seed: u64) -> Result<(), String> {
         match seed % SEEDS == 6 {
             true => self.begin_housekeeping(seed),
@@ -388,6 +408,64 @@ pub fn clocks_are_wrong(seed: u64) -> Result<(), String> {
     }
 }
 
+/// All servers start with clocks that are a month ahead. The trash, a schedule and a mirror's kept snapshot last for their
+/// day all the same, and no longer, and `health` reports it meanwhile.
+pub fn clocks_are_ahead_at_a_start(seed: u64) -> Result<(), String> {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let mut cluster = mds_disks::at_rest_with(seed)?.0;
+    let admin = cluster.admin;
+    let directory = mkdir(&mut cluster, admin, "kept")?;
+    cluster.set_property(directory, TRASH, "86400")?;
+    let scheduled = cluster.put_block(admin, directory, "scheduled")?;
+    cluster.set_property(scheduled, SNAPSHOT_SCHEDULE, "1d:1")?;
+    cluster.put_block(admin, directory, "removed")?;
+    cluster.remove(directory, "removed")?;
+    cluster.keep_snapshot(directory, 1)?;
+    cluster.run_for(Duration::from_secs(6))?;
+    let snapshots = |cluster: &mut Cluster, file| match cluster
+        .ask(snapshot(SnapshotRequest::List { file }))?
+    {
+        MdsReply::Snapshot(reply) => match *reply {
+            wire::mds_api::SnapshotReply::List(all) => Ok(Vec::from_iter(all.iter().map(|taken| taken.id))),
+            other => Err(format!("snapshots: {other:?}")),
+        },
+        other => Err(format!("snapshots: {other:?}")),
+    };
+    let first = *snapshots(&mut cluster, scheduled)?.first().ok_or("the schedule has taken no snapshot")?;
+    // The entries of the trash, the kept snapshots, and whether health warns.
+    let expect = |cluster: &mut Cluster, expected, when: &str| {
+        let files = super::full_cluster::files_in_trash(cluster)?;
+        match (files, snapshots(cluster, directory)?.len(), cluster.has_condition("CLOCK_SKEW")?) {
+            found if found == expected => Ok(()),
+            found => Err(format!("{when}: {found:?} in place of {expected:?}")),
+        }
+    };
+
+    let servers: Vec<Place> =
+        (0..cluster.mds.len()).map(Place::Mds).chain((0..cluster.cs.len()).map(Place::Cs)).collect();
+    for _ in 0..=seed % 2 {
+        servers.iter().for_each(|place| _ = cluster.crash(*place, CrashKind::Power));
+        let hosts: Vec<_> = cluster.world.hosts().collect();
+        hosts.into_iter().for_each(|host| cluster.world.set_wall_offset_ms(host, 30 * 24 * 3_600_000));
+        servers.iter().for_each(|place| cluster.start(*place));
+        cluster.run_for(Duration::from_secs(30))?;
+    }
+    expect(&mut cluster, (1, 1, true), "after the start")?;
+    if !snapshots(&mut cluster, scheduled)?.contains(&first) {
+        return Err("a snapshot from the future has replaced the real one".into());
+    }
+    cluster.stand_still(23 * HOUR)?;
+    cluster.restart_master()?;
+    cluster.run_for(Duration::from_secs(20))?;
+    expect(&mut cluster, (1, 1, true), "after 23 hours")?;
+    cluster.stand_still(HOUR)?;
+    expect(&mut cluster, (0, 0, false), "after a day")?;
+    match snapshots(&mut cluster, scheduled)?.len() {
+        1 => Ok(()),
+        count => Err(format!("the schedule has {count} snapshots")),
+    }
+}
+
 /// A tenant writes a file, takes a snapshot and removes the file, again and again. It gets no more than its quota.
 pub fn tenant_hoards_snapshots(seed: u64) -> Result<(), String> {
     let mut cluster = mds_disks::at_rest_in(seed, &Options { tenants: true, ..Options::default() })?.0;
@@ -413,5 +491,20 @@ pub fn tenant_hoards_snapshots(seed: u64) -> Result<(), String> {
     let id = SnapshotId(0u128.to_be_bytes());
     ask(&mut cluster, snapshot(SnapshotRequest::Delete { client: ClientId(0), file: directory, id }))?;
     cluster.put_block(tenant, directory, "file")?;
+    cluster.same_state_everywhere()
+}
+
+/// The snapshots that a confined mirror keeps count towards its quota, and give way before it refuses anything.
+pub fn kept_snapshots_yield_to_a_quota(seed: u64) -> Result<(), String> {
+    let mut cluster = mds_disks::at_rest_in(seed, &Options { tenants: true, ..Options::default() })?.0;
+    let (admin, tenant) = (cluster.admin, cluster.clients[0]);
+    let directory = mkdir(&mut cluster, admin, "rented")?;
+    cluster.set_property(directory, QUOTA, &(MAX_FILES * BLOCK_BYTES).to_string())?;
+    for round in 0..2 * MAX_FILES as u64 {
+        cluster.put_block(tenant, directory, "file")?;
+        cluster.keep_snapshot_as(tenant, directory, round)?;
+        cluster.remove(directory, "file")?;
+        cluster.run_for(Duration::from_secs(1))?;
+    }
     cluster.same_state_everywhere()
 }

@@ -170,6 +170,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (FinishedRecoveryListsFiles, Quick, Scenario(super::salvage::backup_lacks_newer_data), 1),
     (TrashIsFree, Quick, Scenario(super::housekeeping::quota_meets_the_trash), 1),
     (TrashExpiresEarly, Quick, Scenario(super::housekeeping::trash_expires), 1),
+    (RunningTimeIsIgnored, Quick, Scenario(super::housekeeping::clocks_are_ahead_at_a_start), 1),
     (TrustOneClock, Quick, Scenario(super::housekeeping::clocks_are_wrong), 1),
     (SnapshotsAreFree, Quick, Scenario(super::housekeeping::tenant_hoards_snapshots), 1),
     (FollowersDropAuthors, Quick, Scenario(super::audit::changes_are_recorded_once), 1),

@@ -283,6 +283,10 @@ pub fn usage_counts_once(seed: u64) -> Result<(), String> {
 
     set_clocks(&mut cluster, HOURS + 25);
     cluster.run_for(20 * SECOND)?;
+    if all_records(&mut cluster, "/a")?.len() != records.len() {
+        return Err("records have expired by the clocks alone".into());
+    }
+    cluster.stand_still(25 * 3600 * SECOND)?;
     match &all_records(&mut cluster, "/a")?[..] {
         [] => Ok(()),
         old => Err(format!("these records have not expired: {old:?}")),

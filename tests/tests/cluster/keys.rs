@@ -336,7 +336,7 @@ fn streams_and_mirrors_need_no_key_and_a_rotation_rewrites_no_data() {
     becomes(&a.mnt("t/vms"), &files);
 
     // The copy encrypts its new files once it is promoted.
-    b.admin(&["mirror", "promote", "/copy"]);
+    b.admin(&["mirror", "promote", "/copy", "--force"]);
     assert_eq!(b.json(&["get-attr", "/copy"])["encryption-key"], "t");
     let listed = a.admin(&["key", "destroy", "t"]);
     assert!(

@@ -246,8 +246,8 @@ fn a_mirror_neither_sends_nor_promotes_what_is_in_doubt() {
     );
     send(&site).refused(&[]);
     assert!(read(&other.mnt("vms/new")) == pattern(3, 4));
-    site.admin(&["mirror", "promote", "/theirs"])
+    site.admin(&["mirror", "promote", "/theirs", "--force"])
         .refused(&["'disk' is marked as doubtful (hollow)", "promotion"]);
     site.admin(&["accept", "/theirs"]).ok();
-    site.admin(&["mirror", "promote", "/theirs"]).ok();
+    site.admin(&["mirror", "promote", "/theirs", "--force"]).ok();
 }

@@ -2,6 +2,7 @@
 
 mod contents;
 mod faults;
+mod guards;
 
 use crate::common::{Cluster, Ended, Running, pattern, wait_until, write_synced};
 use crate::transfer::{becomes, described, shown, small};
@@ -55,7 +56,12 @@ fn snapshots(c: &Cluster) -> Vec<String> {
     snapshots_of(c, "/vms")
 }
 
+/// Without those that are only kept for a time.
 fn snapshots_of(c: &Cluster, path: &str) -> Vec<String> {
+    all_snapshots_of(c, path).into_iter().filter(|name| !name.starts_with("kept-")).collect()
+}
+
+fn all_snapshots_of(c: &Cluster, path: &str) -> Vec<String> {
     let all = c.json(&["snapshot", "list", path, "--no-space"])["snapshots"].take();
     all.as_array()
         .expect("a list")
@@ -103,10 +109,10 @@ fn a_mirror_resumes_fails_over_and_fails_back_by_differences() {
     once(&b, &a, &[]).refused(&["not the primary"]);
 
     // Both sides are written to after the failover.
-    b.admin(&["mirror", "promote", "/vms"]);
+    b.admin(&["mirror", "promote", "/vms", "--force"]);
     change(&b, 1 << 20).and_then(|()| change(&a, 2 << 20)).unwrap();
-    once(&a, &b, &[]).refused(&["primary too"]);
     let (lost, open) = (fs::read(a.mnt("vms/d/disk")).unwrap(), fs::File::create(a.mnt("vms/open")).unwrap());
+    once(&a, &b, &[]).refused(&["primary too"]);
     a.try_admin(&["mirror", "demote", "/vms"]).refused(&["open for writing"]);
     drop(open);
     a.admin(&["mirror", "demote", "/vms"]);
@@ -120,7 +126,7 @@ fn a_mirror_resumes_fails_over_and_fails_back_by_differences() {
     change(&b, 3 << 20).unwrap();
     b.admin(&["mirror", "demote", "/vms"]);
     assert_eq!(sent(&once(&b, &a, &[])), [0x1_0000]);
-    a.admin(&["mirror", "promote", "/vms"]);
+    a.admin(&["mirror", "promote", "/vms", "--to-etc", &b.dir.path("etc")]);
     change(&a, 4 << 20).unwrap();
     assert_eq!(sent(&once(&a, &b, &[])), [0x1_0000]);
     becomes(&b.mnt("vms"), &described(&a.mnt("vms")));
@@ -130,5 +136,5 @@ fn a_mirror_resumes_fails_over_and_fails_back_by_differences() {
     );
     b.admin(&["mirror", "forget", "/vms"]);
     change(&b, 0).unwrap();
-    assert!(snapshots(&b).is_empty() && b.admin(&["mirror", "status"]).contains("Nothing"));
+    assert!(all_snapshots_of(&b, "/vms").is_empty() && b.admin(&["mirror", "status"]).contains("Nothing"));
 }

@@ -44,10 +44,19 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 mirror verify /vms
     Verify(Verify),
-    /// Makes this side of a mirror writable. The other cluster is not asked: demote it first, if it still runs.
+    /// Makes this side of a mirror writable. Refused while the other side answers and is not demoted.
     ///
     /// Example: pstorage -c pcs2 mirror promote /vms
-    Promote(Directory),
+    Promote {
+        #[command(flatten)]
+        of: Directory,
+        #[command(flatten)]
+        other: Other,
+        /// Do not ask the other side. If it is writable too, the next round stops new writers on the side that was
+        /// promoted earlier.
+        #[arg(long)]
+        force: bool,
+    },
     /// Makes a directory read-only, so that the other side can take over and be mirrored here. Refused while a file in
     /// it is open for writing.
     ///
@@ -103,9 +112,12 @@ pub struct Run {
     /// with --once as it was]
     #[arg(long = "max-lag", value_name = "TIME", value_parser = seconds(0..=YEAR_S))]
     max_lag_s: Option<u64>,
-    /// How many of the received snapshots the copy keeps.
+    /// How many of the newest rounds the copy keeps.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     keep: u16,
+    /// For how long the copy also keeps a round of each hour, and the snapshots that were deleted here; 0: not at all.
+    #[arg(long = "keep-for", value_name = "TIME", default_value = "1d", value_parser = crate::retention::flag("--keep-for", 0..=30 * 86_400))]
+    keep_for_s: u64,
     /// Give the copy's files and directories the quotas and I/O limits that they have here, in place of their own.
     #[arg(long)]
     copy_limits: bool,
@@ -118,9 +130,7 @@ pub struct Run {
 }
 
 #[derive(Args)]
-pub struct Verify {
-    #[command(flatten)]
-    of: Directory,
+pub struct Other {
     /// The cluster of the other side. [default: the one in 'mirror status']
     #[arg(long, value_name = "CLUSTER", value_parser = wire::parse_cluster_name)]
     to: Option<String>,
@@ -130,6 +140,20 @@ pub struct Verify {
     /// The directory of that cluster's keys and settings. [default: as --etc]
     #[arg(long, value_name = "DIR")]
     to_etc: Option<PathBuf>,
+}
+
+impl Other {
+    fn side(&self) -> OtherSide<'_> {
+        OtherSide { cluster: self.to.as_deref(), path: self.to_path.as_deref(), etc: self.to_etc.as_deref() }
+    }
+}
+
+#[derive(Args)]
+pub struct Verify {
+    #[command(flatten)]
+    of: Directory,
+    #[command(flatten)]
+    other: Other,
     /// How long requests wait during an outage.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60, value_parser = seconds(1..=86_400))]
     timeout_s: u64,
@@ -151,7 +175,7 @@ impl Action {
             Action::Status { paths, path } => (paths, vec![path]),
             Action::Run(Run { of, .. })
             | Action::Verify(Verify { of, .. })
-            | Action::Promote(of)
+            | Action::Promote { of, .. }
             | Action::Demote { of, .. }
             | Action::Forget { of, .. } => (&mut of.paths, vec![&mut of.path]),
         }
@@ -163,7 +187,11 @@ pub fn mirror(context: &Context, action: Action) -> Outcome {
         Action::Run(arguments) => run(context, &arguments),
         Action::Verify(arguments) => verify(context, &arguments),
         Action::Status { path, .. } => status(context, &plain_path(&path)?),
-        Action::Promote(of) => show_role(context, &of.path, mirror::promote(&connect(context)?, &of.path)?),
+        Action::Promote { of, other, force } => {
+            let other = (!force).then(|| other.side());
+            let promoted = mirror::promote(&connect(context)?, &context.access()?, &of.path, other.as_ref())?;
+            show_role(context, &of.path, promoted)
+        }
         Action::Demote { of, discard, consent } => {
             if discard {
                 consent.ask(&format!(
@@ -208,11 +236,7 @@ fn show_role(context: &Context, path: &str, SideState { mirror, skipped }: SideS
 }
 
 fn verify(context: &Context, arguments: &Verify) -> Outcome {
-    let other = OtherSide {
-        cluster: arguments.to.as_deref(),
-        path: arguments.to_path.as_deref(),
-        etc: arguments.to_etc.as_deref(),
-    };
+    let other = arguments.other.side();
     let timeout = Duration::from_secs(arguments.timeout_s);
     let Verified { source, copy, snapshot, compared, pending, files, bytes, findings } =
         mirror::verify(&context.access()?, &arguments.of.path, &other, timeout)?;
@@ -290,6 +314,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
         to_path: to_path.clone(),
         limit: arguments.limit,
         keep: arguments.keep.into(),
+        keep_for_s: arguments.keep_for_s,
         copies_limits: arguments.copy_limits,
         max_lag_s: arguments.max_lag_s.or(usual_lag_s),
         stop: &stop,

@@ -303,6 +303,8 @@ requests! {
         => FileAttr { Plain(R::Created { attr, .. } | R::Attr(attr)) => attr };
     Discard { client: ClientId, parent: FileId, name: String } = MirrorRequest::Discard;
     Hold { client: ClientId, root: FileId, is_held: bool } = MirrorRequest::Hold;
+    KeepSnapshot { client: ClientId, file: FileId, id: SnapshotId, name: String, keep_s: u64 } = MirrorRequest::Keep;
+    SetMirrorConflict { client: ClientId, directory: FileId, conflict: Option<MirrorConflict> } = MirrorRequest::SetConflict;
 
     GetKeyRecord { file: FileId } = KeyRequest::Get => Vec<u8> { Plain(R::Xattr { value }) => value };
     ListKeyUsers { name: Option<String>, after: FileId, paths: u32 } = KeyRequest::Users

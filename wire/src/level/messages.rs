@@ -6,6 +6,7 @@
 use super::FeatureLevel;
 use crate::Kind;
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
+use crate::mds_api::MirrorRequest;
 use crate::mds_api::{ClientNote, MdsReply, MdsRequest};
 
 impl Kind {
@@ -54,7 +55,9 @@ macro_rules! message_levels {
 //     Self::Name { .. } => L10,
 //     Self::Hosts(request) if matches!(**request, HostRequest::Name { .. }) => L10,
 message_levels! {
-    MdsRequest {}
+    MdsRequest {
+        Self::Mirror(request) if matches!(**request, MirrorRequest::Keep { .. } | MirrorRequest::SetConflict { .. }) => L10,
+    }
     MdsReply {}
     ClientNote {}
     CsRequest {}

@@ -1,6 +1,6 @@
 //! Mirrored directories, and the staging directories in which snapshots are received (docs/internals/transfer.md). The metadata servers keep the state and enforce it; `pstorage mirror` decides on it.
 
-use super::MdsRequest;
+use super::{MdsRequest, SnapshotId};
 use crate::{ClientId, FileId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -30,6 +30,14 @@ impl MirrorRole {
             MirrorRole::Copy => "copy",
         }
     }
+}
+
+/// Both sides of a mirror are primaries. It says which of them a side is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum MirrorConflict {
+    /// The other side was promoted later, so nothing new is opened for writing on this one.
+    Older,
+    Newer,
 }
 
 /// One side of a mirror.
@@ -93,6 +101,10 @@ pub enum MirrorRequest {
     /// Keeps other sessions and schedules from deleting the snapshot with this root while the session is
     /// connected, or ends that. Answered by Done.
     Hold { client: ClientId, root: FileId, is_held: bool },
+    /// Renames a snapshot of `file`. The master deletes it after `keep_s`, or when its space is needed. Answered by Done.
+    Keep { client: ClientId, file: FileId, id: SnapshotId, name: String, keep_s: u64 },
+    /// Notes or clears a conflict. Only a primary can have one, and it ends with that role. Answered by Done.
+    SetConflict { client: ClientId, directory: FileId, conflict: Option<MirrorConflict> },
 }
 
 impl From<MirrorRequest> for MdsRequest {
@@ -109,7 +121,9 @@ impl MirrorRequest {
             Self::Set { client, .. }
             | Self::Stage { client, .. }
             | Self::Discard { client, .. }
-            | Self::Hold { client, .. } => Some(client),
+            | Self::Hold { client, .. }
+            | Self::Keep { client, .. }
+            | Self::SetConflict { client, .. } => Some(client),
         }
     }
 }

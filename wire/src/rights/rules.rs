@@ -206,6 +206,8 @@ impl MdsRequest {
                 MirrorRequest::Set { client, directory, contents, .. } => {
                     contents.iter_mut().fold(Permission::writes(directory), Permission::and).by(client)
                 }
+                MirrorRequest::Keep { client, file, .. } => Permission::writes(file).by(client),
+                MirrorRequest::SetConflict { client, directory, .. } => Permission::writes(directory).by(client),
                 MirrorRequest::Stage { client, parent, like, .. } => Permission::writes(parent).and(like).by(client),
                 MirrorRequest::Discard { client, parent, .. } => Permission::writes(parent).by(client),
             },

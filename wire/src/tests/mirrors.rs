@@ -1,4 +1,4 @@
-//! Golden samples of the messages about mirrors (protocol 5).
+//! Golden samples of the messages about mirrors.
 
 use super::golden::Sample;
 use crate::mds_api::*;
@@ -14,7 +14,16 @@ pub(super) fn samples() -> Vec<Sample> {
     lists.concat()
 }
 
+pub(super) fn guard_samples() -> Vec<Sample> {
+    let lists: Vec<Vec<Sample>> = vec![
+        variants!(MirrorRequest: Keep { client, file, id, name, keep_s }, SetConflict { client, directory, conflict }),
+        variants!(MirrorConflict: Older, Newer),
+    ];
+    lists.concat()
+}
+
 filled_with! {
+    MirrorConflict = |_f| MirrorConflict::Newer;
     MirrorRequest = |f| MirrorRequest::List { directory: f.fill() };
     MirrorRole = |_f| MirrorRole::Copy;
 }

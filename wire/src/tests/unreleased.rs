@@ -3,5 +3,7 @@
 use super::golden::Sample;
 
 pub(super) fn samples() -> Vec<Sample> {
-    Vec::new()
+    let mut all = Vec::new();
+    all.extend(super::mirrors::guard_samples());
+    all
 }

@@ -264,6 +264,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (DataBackupOverdue, "degraded", "/vms (2 hours ago)", |_, f| {
             f.overdue_backups = vec![("/vms".into(), Some(2 * HOUR)), ("/new".into(), None)]
         }),
+        (MirrorConflict, "degraded", "/vms (the older side", |_, f| {
+            f.mirror_conflicts = vec![("/vms".into(), true)]
+        }),
         (MirrorLagging, "degraded", "/vms by 2 hours", |_, f| {
             f.late_mirrors = vec![("/vms".into(), 2 * HOUR)]
         }),

@@ -101,7 +101,8 @@ impl Delegations {
                 MirrorRequest::Stage { parent, .. } | MirrorRequest::Discard { parent, .. } => {
                     (vec![parent], true)
                 }
-                MirrorRequest::Set { directory, contents: None, .. } => {
+                MirrorRequest::Set { directory, contents: None, .. }
+                | MirrorRequest::SetConflict { directory, conflict: Some(_), .. } => {
                     (self.delegated_below(&[directory], state), true)
                 }
                 _ => (Vec::new(), false),

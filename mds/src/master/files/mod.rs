@@ -2,6 +2,7 @@
 
 pub mod freezes;
 pub mod holds;
+pub mod kept_snapshots;
 pub mod keys;
 pub mod limits;
 pub mod marks;

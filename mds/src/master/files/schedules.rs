@@ -4,7 +4,8 @@
 //! first, and the next begins as soon as an earlier one has ended.
 //!
 //! All that matters is in the state, so a new master goes on where the last one stopped. A rule deletes only by count, never
-//! by age: while no snapshot can be taken, the old ones stay. One that a clock has asked for before its time does not count.
+//! by age: while no snapshot can be taken, the old ones stay. One that a clock has asked for before its time does not count,
+//! and none goes before the cluster has run until its successors were due.
 
 use super::freezes::{propose, writer_is_away};
 use super::holds::holders;
@@ -229,7 +230,12 @@ impl Master {
                 let counted = own().filter(|taken| taken.created_ms <= passed_ms).count() as u64;
                 // One that is being sent stays beyond the count, and no newer one goes in its place.
                 let mut surplus = own().take(counted.saturating_sub(rule.keep) as usize);
-                surplus.find(|old| holders(old.root, &self.sessions, state).next().is_none())
+                surplus.find(|old| {
+                    let replaced_ms =
+                        (old.created_ms / 1000 / rule.every_s + rule.keep) * rule.every_s * 1000;
+                    cx.has_run(old.created_ms, replaced_ms.saturating_sub(MAX_SKEW_MS as u64))
+                        && holders(old.root, &self.sessions, state).next().is_none()
+                })
             });
             let is_deleting = schedules.deleting.iter().any(|(_, other)| *other == owner);
             let delete = surplus

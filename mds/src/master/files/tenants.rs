@@ -57,6 +57,16 @@ pub fn check(request: &MdsRequest, state: &State) -> Result<(), Refusal> {
             _ => Ok(()),
         },
         MdsRequest::Snapshot(request) => check_snapshot(request, state),
+        MdsRequest::Mirror(request) => match **request {
+            // The master deletes it later. A name `auto-*` could keep the administrator's schedule from taking a snapshot.
+            wire::mds_api::MirrorRequest::Keep { ref name, .. } if name.starts_with("auto-") => {
+                deny("the names auto-* are for schedules".into())
+            }
+            wire::mds_api::MirrorRequest::Keep { client, file, id, .. } => {
+                check_snapshot(&SnapshotRequest::Delete { client, file, id }, state)
+            }
+            _ => Ok(()),
+        },
         _ => Ok(()),
     }
 }

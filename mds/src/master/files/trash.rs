@@ -1,8 +1,10 @@
 //! Expiry of the trash. No wrong clock shortens the time for which an entry is kept (`server/clocks.rs`). Only a lack of
 //! space does: the trash is the lowest of the claims on it.
 
+use super::kept_snapshots::SpaceSearch;
 use crate::master::chunks::placement::{Availability, Claim, CsView, Pool, domain_of};
 use crate::master::chunks::repair::Repair;
+use crate::master::clients::sessions::Sessions;
 use crate::server::{Context, MAX_SKEW_MS, Waiter};
 use crate::state::{ChunkView, Command, Op, State, TrashOp, config, queries};
 use shards::mutant::{Mutant, on};
@@ -13,8 +15,8 @@ use wire::mds_api::{FailureDomain, MAX_TRASH_BATCH, Severity};
 use wire::property::TRASH;
 use wire::{ChunkId, ClientId, CsId, FileId};
 
-/// An entry that had expired for longer when this server started shows an outage, or a wrong clock.
-const MAX_OVERDUE_MS: u64 = 60_000;
+/// One log entry expires about so much.
+const EXPIRED_BYTES: u64 = 1 << 40;
 /// Within this time a server has returned the space of a deleted replica to its file system, and has reported that.
 const FREED_WITHIN: Duration = Duration::from_secs(12);
 /// One step reads so many entries and chunks, and deletes about this part of the cluster's space.
@@ -23,14 +25,20 @@ const PARTS_PER_STEP: u64 = 200;
 
 /// Deletes some of the entries whose time is over. An open recovery may still need them.
 pub fn expire(cx: &mut Context<'_>) {
-    let until_ms = cx.earliest_ms() + if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 };
-    let was_overdue =
-        |start_ms: u64| cx.state.namespace().trash().has_expired(start_ms.saturating_sub(MAX_OVERDUE_MS));
-    if cx.state.namespace().trash().has_expired(until_ms)
-        && cx.state.recovery().is_none()
-        && !cx.clocks.unconfirmed_start_ms(cx.now()).is_some_and(was_overdue)
-    {
-        propose(TrashOp::Expire { until_ms }, cx);
+    let (trash, early_ms) =
+        (cx.state.namespace().trash(), if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 });
+    let (mut files, mut bytes) = (Vec::new(), 0u64);
+    for (file, removed_ms, expires_ms) in trash.due_at(cx.earliest_ms() + early_ms).take(CHECKS_PER_STEP) {
+        if files.len() == MAX_TRASH_BATCH || bytes >= EXPIRED_BYTES {
+            break;
+        }
+        if cx.is_over(removed_ms, expires_ms.saturating_sub(early_ms)) {
+            bytes = bytes.saturating_add(trash.used_bytes_of(file));
+            files.push(file);
+        }
+    }
+    if !files.is_empty() && cx.state.recovery().is_none() {
+        propose(TrashOp::Purge(files), cx);
     }
 }
 
@@ -40,9 +48,10 @@ fn propose(op: TrashOp, cx: &mut Context<'_>) {
     let _ = cx.propose(&command, Waiter::Nobody); // The next call proposes it again.
 }
 
-/// Whether the trash has data that a lack of space may delete.
+/// Whether the trash, or a mirror's kept snapshots, have data that a lack of space may delete.
 pub fn may_yield(state: &State) -> bool {
-    state.namespace().trash().totals().used_bytes > 0
+    (state.namespace().trash().totals().used_bytes > 0
+        || queries::kept_snapshots(state, Default::default()).next().is_some())
         && state.cluster().config_number(config::TRASH_YIELDS) != 0
         && state.recovery().is_none()
 }
@@ -58,6 +67,8 @@ pub struct EarlyExpiry {
     awaited: Option<(CsId, ChunkId)>,
     deleted_at: Timestamp,
     paused_until: Timestamp,
+    /// Kept snapshots go first: they also hold the chunks of the files that their mirror has put into the trash.
+    snapshots: SpaceSearch,
 }
 
 impl EarlyExpiry {
@@ -65,7 +76,7 @@ impl EarlyExpiry {
         !self.is_exhausted && (self.awaited.is_some() || may_yield(state))
     }
 
-    pub fn step(&mut self, pool: &Pool, repair: &Repair, cx: &mut Context<'_>) {
+    pub fn step(&mut self, pool: &Pool, repair: &Repair, sessions: &Sessions, cx: &mut Context<'_>) {
         let now = cx.now();
         let is_deleting = |(cs, chunk)| {
             pool.availability(cs) == Availability::Open && cx.state.chunks().deletions().contains(cs, chunk)
@@ -84,7 +95,19 @@ impl EarlyExpiry {
             *self = EarlyExpiry::default();
             return;
         }
-        let files = self.search(Shortage { pool, is_full: &is_full, domains: BTreeMap::new() }, cx.state);
+        let mut shortage = Shortage { pool, is_full: &is_full, domains: BTreeMap::new() };
+        // A search of the trash that is under way ends first.
+        if self.next == Default::default() {
+            self.awaited = self.snapshots.step(|view| shortage.full_server_of(view), sessions, cx);
+            if self.awaited.is_some() {
+                (self.is_exhausted, self.deleted_at, self.paused_until) =
+                    (false, now, now.after(FREED_WITHIN));
+            }
+            if self.awaited.is_some() || self.snapshots.is_under_way() {
+                return;
+            }
+        }
+        let files = self.search(shortage, cx.state);
         if let Some(first) = files.first() {
             self.is_exhausted = false;
             self.deleted_at = now;

@@ -20,6 +20,8 @@ const TICKS_PER_WALK: u64 = 18_000;
 const NEW_PER_TICK: usize = 256;
 /// An hour stays open so much longer, so that the last report about a deleted volume still finds its path.
 const CLOSE_AFTER_MS: u64 = 120_000;
+/// Hours that one entry expires.
+const EXPIRED_HOURS: usize = 1024;
 /// Open records that one request looks at.
 const OPEN_PER_PAGE: usize = 2048;
 
@@ -63,12 +65,12 @@ impl UsageWatch {
             return;
         }
         let (usages, passed_ms) = (cx.state.usages(), cx.earliest_ms());
-        let keep_hours = cx.state.cluster().config_number(config::USAGE_KEEP_DAYS) * 24;
-        let before_hour = (passed_ms / HOUR_MS).saturating_sub(keep_hours) as u32;
+        let keep_ms = cx.state.cluster().config_number(config::USAGE_KEEP_DAYS) * 24 * HOUR_MS;
         let is_past = |hour: &u32| u64::from(*hour + 1) * HOUR_MS + CLOSE_AFTER_MS <= passed_ms;
         let close = usages.first_open_hour().filter(is_past).map(|hour| SpaceOp::Close { hour });
-        let has_expired = usages.first_part().is_some_and(|part| part.hour < before_hour);
-        let op = close.or(has_expired.then_some(SpaceOp::Expire { before_hour }));
+        let ends = usages.first_part().into_iter().flat_map(|part| part.hour + 1..).take(EXPIRED_HOURS);
+        let is_over = |end: &u32| cx.is_over(u64::from(*end) * HOUR_MS, u64::from(*end) * HOUR_MS + keep_ms);
+        let op = close.or(ends.take_while(is_over).last().map(|before_hour| SpaceOp::Expire { before_hour }));
         if let Some(op) = op.filter(|_| self.proposed <= cx.state.applied()) {
             cx.propose_own(Internal::Space(Box::new(op)));
             self.proposed = cx.consensus.last_index();

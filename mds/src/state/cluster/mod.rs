@@ -10,6 +10,7 @@ mod nodes;
 mod rights;
 mod ring_positions;
 mod rows;
+mod running_time;
 mod sites;
 mod verify;
 
@@ -20,6 +21,7 @@ pub use rights::ServerId;
 pub(super) use rights::{RightsTable, TokenRecord};
 pub use ring_positions::{PositionChange, RingPosition, RingPositions};
 pub(super) use rows::{LevelRow, from_head, load, write};
+pub use running_time::{Moment, RunningTime};
 pub use sites::{MdsPlace, Site, SiteOp, TwoSites, room_of};
 pub(super) use sites::{SiteOfServers, SiteRows, site_op};
 pub(super) use verify::verify;
@@ -123,6 +125,7 @@ pub struct Cluster {
     license: Option<SignedLicense>,
     drives: Drives,
     ring_positions: RingPositions,
+    running_time: RunningTime,
     site_rows: SiteRows,
     two_sites: Option<TwoSites>,
     nodes: Nodes,
@@ -152,6 +155,14 @@ impl Cluster {
         if known.filter(|change| self.ring_positions.set(**change)).count() > 0 {
             effects.push(Effect::PolicyChanged);
         }
+    }
+
+    pub fn running_time(&self) -> &RunningTime {
+        &self.running_time
+    }
+
+    pub(in crate::state) fn running_time_mut(&mut self) -> &mut RunningTime {
+        &mut self.running_time
     }
 
     pub fn two_sites(&self) -> Option<&TwoSites> {

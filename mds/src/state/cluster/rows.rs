@@ -6,6 +6,7 @@ use super::events::EventLog;
 use super::nodes::Nodes;
 use super::rights::RightsTable;
 use super::ring_positions::RingPositions;
+use super::running_time::RunningTime;
 use super::sites::{self, SiteRows};
 use crate::state::format::stored::Stored;
 use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Small, of_map, once};
@@ -38,6 +39,7 @@ pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster 
         license,
         drives: Drives::default(),
         ring_positions: RingPositions::default(),
+        running_time: RunningTime::default(),
         site_rows: SiteRows::default(),
         two_sites: None,
         nodes: Nodes::from_row(membership),
@@ -63,6 +65,7 @@ pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
             cluster.site_rows = *rows;
             sites::refresh(cluster);
         }
+        Block::RunningTime(time) => cluster.running_time = *time,
         Block::Rights(rights) => cluster.rights = *rights,
         Block::Events(rows) => cluster.events.load(rows.load()),
         _ => unreachable!("the block is of another part"),
@@ -89,6 +92,7 @@ pub(in crate::state) fn write(
         license,
         drives,
         ring_positions,
+        running_time,
         site_rows,
         two_sites: _,
         nodes,
@@ -118,6 +122,9 @@ pub(in crate::state) fn write(
     }
     if site_rows != SiteRows::default() {
         sections.add(Order::Sites, once(Block::Sites(Box::new(site_rows))));
+    }
+    if running_time != RunningTime::default() {
+        sections.add(Order::RunningTime, once(Block::RunningTime(Box::new(running_time))));
     }
     if !maintenance.is_empty() {
         sections.add(Order::Maintenance, once(Block::Maintenance(maintenance)));

@@ -122,6 +122,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Drives(_)
         | B::Seats(_)
         | B::Sites(_)
+        | B::RunningTime(_)
         | B::Rights(_)
         | B::Events(_) => cluster::load(cluster, block),
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),

@@ -63,6 +63,7 @@ pub(in crate::state) enum Order {
     RingPositions,
     Sites,
     Audit,
+    RunningTime,
     End,
 }
 

@@ -122,6 +122,7 @@ stored_levels! {
         L7: Salvage(inner), StillLost, SetDrives, SetExports;
         L8: Fence(inner);
         L9: Space(inner), SetSeats, Sites(inner);
+        L10: Ran;
     }
     SpaceOp { L9: Counts, Sums, Record, Close, Expire; }
     SiteOp { L9: Place, SetWitness, Prefer, Split, Rejoin; }
@@ -138,7 +139,7 @@ stored_levels! {
     }
     TenantOp { L7: Clone, Rename, SetProperty, ShareChunks; }
     LockOp { L4: Set { holding }, Drop; }
-    MirrorOp { L4: Set, Stage, Discard; L7: Hold; }
+    MirrorOp { L4: Set, Stage, Discard; L7: Hold; L10: Keep, SetConflict; }
     TrashOp { L4: Restore, Purge, Expire; }
     CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; L7: Lose; L9: Birth; }
     ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; L9: Counted, Reseal, GiveUpRebase, Rebased; }
@@ -172,6 +173,7 @@ stored_levels! {
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
         L9: Counts, Spaces, Usage(inner), Seats, Sites, Audit;
+        L10: RunningTime;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

@@ -73,6 +73,15 @@ impl Properties {
         rest.take_while(move |(of, _)| of == name).map(|(_, file)| *file)
     }
 
+    /// Name and file of the rows from these on, in the order of their names.
+    pub(in crate::state) fn keys_from(
+        &self,
+        name: &str,
+        first: FileId,
+    ) -> impl Iterator<Item = (&str, FileId)> + use<'_> {
+        self.by_name.range((SmolStr::new(name), first)..).map(|(name, file)| (name.as_str(), *file))
+    }
+
     /// The names that begin like this and that some file has, in order.
     pub(in crate::state) fn names_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
         let first_from = |key: (SmolStr, FileId)| self.by_name.get_next(&key).map(|(name, _)| name);

@@ -46,7 +46,13 @@ impl Trash {
         std::iter::successors(above(&file), above).last()
     }
 
-    /// Whether [`TrashOp::Expire`] has something to do.
+    /// The entries that expire up to this time, the earliest first, with the times of their removal and expiry.
+    pub fn due_at(&self, now_ms: u64) -> impl Iterator<Item = (FileId, u64, u64)> {
+        let due = self.by_expiry.range(..=(now_ms, FileId(u64::MAX)));
+        due.map(|&(expires_ms, file)| (file, self.records[&file].removed_ms, expires_ms))
+    }
+
+    #[cfg(test)]
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.by_expiry.get_min().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
     }

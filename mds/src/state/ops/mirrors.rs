@@ -17,14 +17,15 @@ use crate::state::cluster::Cluster;
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
 use crate::state::queries::{
-    HOLDS, MIRROR, STAGING, describe_lease, holders_of_snapshot, is_live_within, is_read_only, leases_within,
-    role_in,
+    CONFLICT, HOLDS, MIRROR, NEWER, OLDER, STAGING, describe_lease, holders_of_snapshot, is_kept,
+    is_live_within, is_read_only, kept_row, leases_within, role_in, shown_in,
 };
 use crate::state::snapshots::{NewRollback, Removal, Snapshots};
 use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::SmolStr;
 use wire::mds_api::{
-    FileKind, LeaseMode, MAX_PEER_BYTES, MdsReply, Mirror, MirrorRequest, MirrorRole, Severity,
+    FileKind, LeaseMode, MAX_PEER_BYTES, MdsReply, Mirror, MirrorConflict, MirrorRequest, MirrorRole,
+    Severity, check_snapshot_name,
 };
 use wire::{ClientId, FileId, Status};
 
@@ -37,6 +38,10 @@ pub enum MirrorOp {
 
     // Level 7.
     Hold { root: FileId, is_held: bool },
+
+    // Level 10.
+    Keep { file: FileId, id: [u8; 16], name: String, keep_s: u64 },
+    SetConflict { directory: FileId, is_older: Option<bool> },
 }
 
 impl MirrorOp {
@@ -52,6 +57,13 @@ impl MirrorOp {
             }
             MirrorRequest::Discard { client, parent, name } => (client, MirrorOp::Discard { parent, name }),
             MirrorRequest::Hold { client, root, is_held } => (client, MirrorOp::Hold { root, is_held }),
+            MirrorRequest::Keep { client, file, id, name, keep_s } => {
+                (client, MirrorOp::Keep { file, id: id.0, name, keep_s })
+            }
+            MirrorRequest::SetConflict { client, directory, conflict } => {
+                let is_older = conflict.map(|side| side == MirrorConflict::Older);
+                (client, MirrorOp::SetConflict { directory, is_older })
+            }
         })
     }
 }
@@ -128,6 +140,18 @@ pub(in crate::state) fn mirror_op(
         MirrorOp::Hold { root, is_held } => {
             set_hold(tables.namespace, tables.leases, tables.snapshots, client, *root, *is_held)?
         }
+        MirrorOp::Keep { file, id, name, keep_s } => keep(tables, *file, *id, name, now_ms, *keep_s)?,
+        MirrorOp::SetConflict { directory, is_older } => {
+            let properties = tables.namespace.properties_mut();
+            // The side may have been demoted since the round has looked.
+            if properties.own(*directory, MIRROR).is_some_and(|text| !is_read_only(text)) {
+                properties.set(
+                    *directory,
+                    CONFLICT,
+                    is_older.map(|is_older| if is_older { OLDER } else { NEWER }),
+                );
+            }
+        }
         MirrorOp::Discard { parent, name } => {
             let Some(file) = tables.namespace.entry(*parent, name)? else { return Ok(MdsReply::Done) };
             if tables.namespace.properties().own(file, STAGING).is_none()
@@ -153,6 +177,7 @@ pub(super) fn set_mirror(
     namespace.properties_mut().set(directory, MIRROR, new);
     let role = new.and_then(role_in);
     if role != old.and_then(role_in) {
+        namespace.properties_mut().set(directory, CONFLICT, None);
         let path = namespace.path_of(directory);
         let role = role.map_or("none", MirrorRole::name);
         cluster.log(
@@ -199,6 +224,36 @@ pub(super) fn check_mirror_change(
             );
             return refuse(Status::FileBusy, why);
         }
+    }
+    Ok(())
+}
+
+fn keep(
+    tables: &mut Tables,
+    owner: FileId,
+    id: [u8; 16],
+    name: &str,
+    now_ms: u64,
+    keep_s: u64,
+) -> Result<(), Refusal> {
+    check_snapshot_name(name).or_else(|why| refuse(Status::InvalidArgument, why))?;
+    let Some(root) = tables.snapshots.of(owner).iter().find(|taken| taken.id == id).map(|taken| taken.root)
+    else {
+        return refuse(Status::NotFound, "it has no such snapshot");
+    };
+    if is_kept(tables.namespace, root) {
+        return Ok(());
+    }
+    let unfinished = tables.snapshots.being_created().filter(|new| new.owner == owner).map(|new| &new.name);
+    if tables.snapshots.of(owner).iter().map(|taken| &taken.name).chain(unfinished).any(|used| used == name) {
+        return refuse(Status::Exists, format!("it already has a snapshot '{name}'"));
+    }
+    tables.snapshots.rename(tables.namespace, owner, root, name);
+    let row = kept_row(now_ms.saturating_add(keep_s.saturating_mul(1000)));
+    tables.namespace.properties_mut().set(root, &row, Some(&now_ms.to_string()));
+    // A client that knows all names of the directory learns of the new one from its ctime.
+    if let Ok(directory) = tables.namespace.inode_mut(shown_in(tables.namespace, owner)) {
+        directory.changed(nanoseconds(now_ms));
     }
     Ok(())
 }

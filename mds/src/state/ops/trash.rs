@@ -20,7 +20,7 @@ pub enum TrashOp {
     /// Each entry with its new directory and name.
     Restore(Vec<(FileId, FileId, String)>),
     Purge(Vec<FileId>),
-    /// Deletes some of the entries that expire up to this time, the earliest first.
+    /// Deletes some of the entries that expire up to this time, the earliest first. Only old logs have it.
     Expire {
         until_ms: u64,
     },

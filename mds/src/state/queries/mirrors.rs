@@ -11,10 +11,10 @@ use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
 use std::time::Duration;
 use wire::mds_api::{
-    MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, MirrorRole, PosixChange, STAGING_CHECKPOINT,
-    SnapshotRequest,
+    LeaseMode, MdsReply, MdsRequest, Mirror, MirrorConflict, MirrorInfo, MirrorRequest, MirrorRole,
+    PosixChange, STAGING_CHECKPOINT, SnapshotRequest,
 };
-use wire::{ClientId, FileId, Status};
+use wire::{ClientId, FileId, LeaseId, Status};
 
 /// Its value is [`Mirror::to_text`].
 pub(in crate::state) const MIRROR: &str = "mirror";
@@ -22,6 +22,10 @@ pub(in crate::state) const MIRROR: &str = "mirror";
 pub(in crate::state) const STAGING: &str = "staging";
 /// A property of a snapshot's root: the numbers of the sessions, with spaces between them. Some may have ended.
 pub(in crate::state) const HOLDS: &str = "holds";
+/// A property of a primary whose other side is a primary too. Its value is one of the next two.
+pub(in crate::state) const CONFLICT: &str = "mirror-conflict";
+pub(in crate::state) const OLDER: &str = "older";
+pub(in crate::state) const NEWER: &str = "newer";
 
 pub(in crate::state) fn role_in(text: &str) -> Option<MirrorRole> {
     MirrorRole::ALL.into_iter().find(|role| text.starts_with(role.name()))
@@ -38,6 +42,11 @@ pub fn mirrors(state: &State) -> Vec<(FileId, Mirror)> {
         .files_with(MIRROR)
         .filter_map(|(file, text)| Some((file, Mirror::from_text(text)?)))
         .collect()
+}
+
+pub fn mirror_conflicts(state: &State) -> impl Iterator<Item = (FileId, MirrorConflict)> {
+    let side = |text| if text == OLDER { MirrorConflict::Older } else { MirrorConflict::Newer };
+    state.namespace().properties().files_with(CONFLICT).map(move |(directory, text)| (directory, side(text)))
 }
 
 /// The mirror of the nearest directory at or above a file that has one.
@@ -79,11 +88,15 @@ pub fn query_mirrors(state: &State, request: &MirrorRequest, now_ms: u64) -> Mds
     MdsReply::Mirrors(found)
 }
 
+/// Whether any name of a file lies at or below such a directory.
+fn lies_below(namespace: &Namespace, file: FileId, is_meant: impl Fn(FileId) -> bool) -> bool {
+    let is_below = |at: FileId| namespace.upwards(at).any(&is_meant);
+    is_below(file) || namespace.is_linked(file) && namespace.directories_of(file).any(is_below)
+}
+
 pub(in crate::state) fn check_not_mirror_copy(namespace: &Namespace, file: FileId) -> Result<(), Refusal> {
     let is_copy = |at: FileId| namespace.properties().own(at, MIRROR).is_some_and(is_read_only);
-    let is_below_copy = |at: FileId| namespace.upwards(at).any(is_copy);
-    let has_name_there = || namespace.is_linked(file) && namespace.directories_of(file).any(is_below_copy);
-    match !namespace.properties().is_empty() && (is_below_copy(file) || has_name_there()) {
+    match !namespace.properties().is_empty() && lies_below(namespace, file, is_copy) {
         true => {
             refuse(Status::ReadOnly, "this side of a mirror is read-only until 'pstorage mirror promote'")
         }
@@ -91,13 +104,38 @@ pub(in crate::state) fn check_not_mirror_copy(namespace: &Namespace, file: FileI
     }
 }
 
+/// The older of two primaries lets its guests run on, but no further one start.
+fn check_not_superseded(namespace: &Namespace, request: &MdsRequest) -> Result<(), Refusal> {
+    let file = match *request {
+        MdsRequest::Open { client, file, mode: LeaseMode::Write, reclaim: LeaseId(0) } => {
+            let mut leases = namespace.leases_of_file(file).iter();
+            if leases.any(|lease| lease.client == client && lease.mode == LeaseMode::Write) {
+                return Ok(());
+            }
+            file
+        }
+        MdsRequest::Create { parent: directory, .. } | MdsRequest::Delegate { directory, .. } => directory,
+        _ => return Ok(()),
+    };
+    match lies_below(namespace, file, |at| namespace.properties().own(at, CONFLICT) == Some(OLDER)) {
+        true => refuse(Status::ReadOnly, "the other side of this mirror was promoted: see 'pstorage health'"),
+        false => Ok(()),
+    }
+}
+
 /// Refuses a request that would change the contents of a mirror's read-only side.
 pub fn check_mirrors(state: &State, request: &mut MdsRequest) -> Result<(), Refusal> {
+    if mirror_conflicts(state).next().is_some() {
+        check_not_superseded(state.namespace(), request)?;
+    }
     let keeps_contents = match &*request {
         MdsRequest::SetPolicy { .. } | MdsRequest::SetPolicyBelow { .. } | MdsRequest::Properties(_) => true,
         MdsRequest::Coding(_) => true,
         MdsRequest::Snapshot(request) => !matches!(**request, SnapshotRequest::Rollback { .. }),
-        MdsRequest::Mirror(request) => matches!(**request, MirrorRequest::Set { .. }),
+        MdsRequest::Mirror(request) => matches!(
+            **request,
+            MirrorRequest::Set { .. } | MirrorRequest::Keep { .. } | MirrorRequest::SetConflict { .. }
+        ),
         // The flag is not mirrored, and keeps a demoted side from being replaced.
         MdsRequest::Posix(request) => {
             matches!(request.change, PosixChange::SetImmutable { is_immutable: false, .. })

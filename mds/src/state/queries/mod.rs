@@ -10,6 +10,7 @@ mod chunks;
 mod exports;
 mod families;
 mod files;
+mod kept_snapshots;
 mod keys;
 mod leases;
 mod lines;
@@ -52,6 +53,8 @@ pub(crate) use files::{
     properties_of, truncation_step,
 };
 pub(super) use files::{path_below, start_of_step};
+pub(crate) use kept_snapshots::{KeptKey, KeptSnapshot, is_in_kept_snapshot, kept_snapshots};
+pub(super) use kept_snapshots::{is_kept, kept_row};
 pub(crate) use keys::{check_rollback_keys, key_of, key_users};
 pub(super) use keys::{foreign_data, is_staged, key_for_new_files, record_of, salt_of};
 pub(crate) use leases::{
@@ -62,9 +65,12 @@ pub(super) use leases::{describe_lease, ownership, reserved_within};
 pub(crate) use lines::line_of;
 pub(super) use marks::mark_of;
 pub(crate) use marks::{check_marks, list_marks, marked_files};
-pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
+pub(super) use mirrors::{
+    CONFLICT, HOLDS, MIRROR, NEWER, OLDER, STAGING, check_not_mirror_copy, is_read_only, role_in,
+};
 pub(crate) use mirrors::{
-    check_mirrors, holders_of_snapshot, interrupted_copies, mirror_over, mirrors, query_mirrors,
+    check_mirrors, holders_of_snapshot, interrupted_copies, mirror_conflicts, mirror_over, mirrors,
+    query_mirrors,
 };
 pub(crate) use name_walk::NameWalk;
 pub(crate) use owners::{

@@ -359,6 +359,22 @@ impl Snapshots {
         self.changed.push(new.owner);
     }
 
+    /// No schedule counts the snapshot afterwards.
+    pub(in crate::state) fn rename(
+        &mut self,
+        namespace: &mut Namespace,
+        owner: FileId,
+        root: FileId,
+        name: &str,
+    ) {
+        let listed =
+            self.taken.get_mut(&owner).and_then(|all| all.iter_mut().find(|taken| taken.root == root));
+        let taken = listed.expect("it is listed");
+        (taken.name, taken.every_s) = (name.into(), 0);
+        namespace.set_label(root, name);
+        self.changed.push(owner);
+    }
+
     pub(in crate::state) fn take_changed(&mut self) -> Vec<FileId> {
         std::mem::take(&mut self.changed)
     }

@@ -263,6 +263,7 @@ fn internals() -> Vec<Internal> {
         Internal::Sites(Box::new(crate::state::SiteOp::Prefer { site: "a".into() })),
         Internal::Sites(Box::new(crate::state::SiteOp::Split { lost: "b".into() })),
         Internal::Sites(Box::new(crate::state::SiteOp::Rejoin { why: "c".into() })),
+        Internal::Ran(crate::state::Moment { running_ms: 4, wall_ms: 5 }),
         Internal::SetExports {
             export: Box::new(wire::mds_api::Export { host: "h".into(), program: "p".into(), has_failover: false }),
             started: vec![FileId(2)],
@@ -376,7 +377,8 @@ fn every_log_entry_has_its_golden_bytes() {
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
         | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports
-        | Fence | Space | SetSeats | Sites));
+        | Fence | Space | SetSeats | Sites
+        | Ran));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -754,6 +756,13 @@ fn state_at_level_9() -> State {
     state
 }
 
+fn state_with_running_time() -> State {
+    let mut state = State::new();
+    state.cluster.set_level(FeatureLevel::L10, wire::ClusterId([1; 16]));
+    state.cluster.running_time_mut().note(crate::state::Moment { running_ms: 2, wall_ms: 3 });
+    state
+}
+
 fn audit_author() -> crate::state::Author {
     let shown = wire::mds_api::AuditAuthor {
         node: Some(NodeId(1)),
@@ -778,6 +787,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
     let states = [
         state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
         state_at_level_7(), state_at_level_8(), state_at_level_9(),
+        state_with_running_time(),
     ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
@@ -797,6 +807,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
         | Counts | Spaces | Usage | Seats | Sites | Audit
+        | RunningTime
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

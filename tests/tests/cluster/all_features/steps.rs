@@ -423,7 +423,8 @@ impl Run {
     fn switch_sites(&mut self) {
         self.shell("p mirror demote /vms");
         self.mirror();
-        self.sites[1].shell("p mirror promote /vms");
+        self.sites[1]
+            .shell(&format!("p mirror promote /vms --to-etc {}", self.sites[0].cluster.dir.path("etc")));
         let taken = self.snapshots.len();
         self.promoted();
         assert_eq!(self.snapshots.len(), taken, "all snapshots have travelled");
@@ -434,7 +435,7 @@ impl Run {
 
     /// The copy is promoted without the changes since the last round, and then overwrites these at the first site.
     fn fail_over(&mut self) {
-        self.sites[1].shell("p mirror promote /vms");
+        self.sites[1].shell("p mirror promote /vms --force");
         self.promoted();
         self.write();
         self.rename();

@@ -302,6 +302,7 @@ const CHANGES_OF_0_6: &str = "
     pstorage snapshot delete /tenant missing --yes
     pstorage mirror run /tenant --to pcs1 --to-path /mirrored --once
     pstorage mirror status
+    pstorage mirror promote /mirrored --force
     pstorage mirror promote /mirrored
     pstorage mirror demote /mirrored --discard
     pstorage mirror forget /mirrored

@@ -90,7 +90,7 @@ fn users_snapshots_follow_their_files_through_renames_removals_and_a_failback() 
     assert!(all.iter().any(|name| name.starts_with("third+")) && all.len() == 5, "{all:?}");
 
     // The first site still has snapshots of what the second one renames and removes.
-    b.admin(&["mirror", "promote", "/vms"]);
+    b.admin(&["mirror", "promote", "/vms", "--force"]);
     a.admin(&["snapshot", "create", "/vms/200", "unsent"]);
     shell(&b, "p snapshot delete /vms/200 own && p snapshot delete /vms/left first").ok();
     shell(&b, "cd mnt/vms && rm -r 200 left && mkdir new && mv 101 new/102 && mv right 200").ok();
@@ -170,7 +170,7 @@ fn the_trash_of_the_copy_keeps_deleted_files_but_not_renamed_ones() {
     write_synced(&a.mnt("vms/more"), &pattern(2, 256));
     once(&a, &b, &[]).ok();
     in_step(&a, &b);
-    b.admin(&["mirror", "promote", "/vms"]);
+    b.admin(&["mirror", "promote", "/vms", "--force"]);
     b.admin(&["trash", "restore", "/vms/old"]);
     assert_eq!(fs::read(b.mnt("vms/old/deleted")).unwrap(), b"1\n");
     assert!(fs::File::open(b.mnt("vms/old/disk")).is_err());
@@ -198,7 +198,7 @@ fn quotas_and_limits_follow_their_files_if_asked_to() {
     fs::rename(a.mnt("vms/tenant/disk"), a.mnt("vms/tenant/renamed")).unwrap();
     once(&a, &b, &["--copy-limits"]).ok();
     in_step(&a, &b);
-    b.admin(&["mirror", "promote", "/vms"]);
+    b.admin(&["mirror", "promote", "/vms", "--force"]);
     assert!(has("/vms/tenant", "quota=8M") && !has("/vms/tenant", "bandwidth-limit=70M"));
     assert!(has("/vms/tenant/renamed", "iops-limit=500"));
 

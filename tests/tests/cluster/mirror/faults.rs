@@ -166,7 +166,7 @@ fn a_disk_that_exceeds_a_quota_is_left_out_and_a_promotion_says_so() {
     write_synced(&a.mnt("vms/large"), &pattern(2, 1024));
     write_at(&a.mnt("vms/small"), 0, b"changed");
     once(&a, &b, &["--timeout", "4"]).refused(&["/vms/large: ", "quota", "the copy lacks it"]);
-    assert_eq!(b.json(&["mirror", "promote", "/vms"])["skipped"], json!(["large"]));
+    assert_eq!(b.json(&["mirror", "promote", "/vms", "--force"])["skipped"], json!(["large"]));
     wait_until("the small disk", TIMEOUT, || {
         fs::read(b.mnt("vms/link")).unwrap() == read(&a.mnt("vms/small"))
     });

@@ -1,14 +1,15 @@
-//! Reads and changes the state of one side of a mirror. The other cluster is not asked.
+//! Reads and changes the state of one side of a mirror.
 
 use super::receipt::Receipt;
-use super::side::{self, Side};
-use super::{MirrorError, RoleError, directory, roles, staged};
+use super::side::{self, OtherSide, Side};
+use super::{MirrorError, RoleError, directory, kept, roles, staged};
 use crate::Result;
 use crate::site::{Site, about, plain_path};
+use admin::Access;
 use admin::mds_link::{BUSY_PAUSE, BUSY_WAIT};
 use std::time::Instant;
 use wire::mds_api::{Mirror, MirrorRole};
-use wire::{FileId, Status};
+use wire::{FileId, Status, ask};
 
 /// The state of one side.
 pub struct SideState {
@@ -37,8 +38,46 @@ pub fn status(site: &Site, top: &str) -> Result<Vec<SideStatus>> {
     Ok(all)
 }
 
-pub fn promote(site: &Site, path: &str) -> Result<SideState> {
+/// `other`: the side that must not be writable. `None` forces the promotion, and ends a conflict on this side.
+pub fn promote(site: &Site, access: &Access, path: &str, other: Option<&OtherSide>) -> Result<SideState> {
+    let directory = directory(site, path)?;
+    let was = site.mirror(directory).map_err(about(path))?;
+    // What --force would not overcome is said first.
+    roles::promoted(path, was.as_ref())?;
+    match (other, was) {
+        (Some(other), Some(was)) if was.role != MirrorRole::Primary && !was.peer.is_empty() => {
+            let path = plain_path(path)?;
+            let (there, to_path) = other.locate(access, &path, &was)?;
+            check_not_writable(&there, &to_path, there == *access && to_path == path)?
+        }
+        (Some(_), _) => {}
+        (None, _) => Side { site, path, directory }.set_conflict(None)?,
+    }
     change_role(site, path, |was| roles::promoted(path, was))
+}
+
+/// A cluster that this host knows, and that does not answer, is taken for lost.
+fn check_not_writable(access: &Access, path: &str, is_this_side: bool) -> Result<()> {
+    let place = format!("{}:{path}", access.cluster);
+    let unknown = |reason: String| Err(MirrorError::OtherSideUnknown { place: place.clone(), reason }.into());
+    if is_this_side {
+        return unknown("here that is the name of this side".into());
+    }
+    let mirrors = access.link().and_then(|mut link| {
+        let directory = link.resolve(path)?.file;
+        link.ask(ask::ListMirrors { directory })
+    });
+    match mirrors {
+        Ok(all) if all.iter().any(|of| of.path.is_empty() && of.mirror.role != MirrorRole::Primary) => Ok(()),
+        Ok(_) => Err(MirrorError::OtherSideIsWritable { place }.into()),
+        Err(error) if error.status() == Some(Status::NotFound) => Ok(()),
+        Err(error @ (admin::Error::NoMaster(_) | admin::Error::Discovery(_)))
+            if !error.is_denied() && access.dir().exists() =>
+        {
+            Ok(())
+        }
+        Err(error) => unknown(error.to_string().trim_end_matches('.').into()),
+    }
 }
 
 /// `discards`: the other side may replace this one, although this one was promoted later.
@@ -93,7 +132,9 @@ pub fn forget(site: &Site, path: &str) -> Result<()> {
         .ok_or_else(|| RoleError::NotMirrored { path: path.into() })?;
     // The state goes last, so that the command can be repeated.
     staged::remove(&side).map_err(about(path))?;
-    for snapshot in side.snapshots()?.into_iter().filter(side::is_of_round) {
+    for snapshot in
+        side.snapshots()?.into_iter().filter(|of| side::is_of_round(of) || kept::is_kept_round(of))
+    {
         site.delete_snapshot(side.directory, snapshot.id).map_err(about(path))?;
     }
     site.set_mirror(side.directory, Some(&was), None, None).map_err(about(path))

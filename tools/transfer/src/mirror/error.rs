@@ -39,6 +39,14 @@ pub enum MirrorError {
     #[error("{to} is no copy any more")]
     NoLongerCopy { to: String },
 
+    #[error("{place} still runs and is writable: demote it first. With --force, both sides are writable")]
+    OtherSideIsWritable { place: String },
+    #[error(
+        "this host can't ask {place} whether it is still writable: {reason}. Promote on the host of 'mirror run', or specify \
+         --to-etc, or use --force if that side is lost or demoted"
+    )]
+    OtherSideUnknown { place: String, reason: String },
+
     #[error("{path} has no other side yet")]
     NoPeer { path: String },
     #[error("{reason}")]

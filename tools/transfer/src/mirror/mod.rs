@@ -10,6 +10,7 @@
 //! | `transfer` | the files of a round, and those that are left out |
 //! | `staged` | the tree that is being received, and how far it has got |
 //! | `snapshots` | users' snapshots |
+//! | `kept` | the earlier rounds and deleted snapshots that the copy keeps |
 //! | `renames` | keeps renamed files out of the copy's trash |
 //! | `limits` | copies quotas and I/O limits |
 //! | `verify` | the comparison of both sides |
@@ -17,6 +18,7 @@
 mod base;
 mod control;
 mod error;
+mod kept;
 mod limits;
 mod receipt;
 mod renames;
@@ -32,7 +34,8 @@ pub use control::{SideState, SideStatus, demote, forget, promote, status};
 pub use error::MirrorError;
 pub use roles::RoleError;
 pub use round::{Done, Job};
-pub use verify::{Finding, OtherSide, Verified, verify};
+pub use side::OtherSide;
+pub use verify::{Finding, Verified, verify};
 
 use crate::Result;
 use crate::site::{Site, about};

@@ -4,7 +4,7 @@
 //! promotions of the same pair. So a forgotten `mirror run` from the old primary, or one from a rebuilt and empty
 //! cluster, changes nothing.
 
-use wire::mds_api::{Mirror, MirrorRole};
+use wire::mds_api::{Mirror, MirrorConflict, MirrorRole};
 
 const DISCARD: &str = "'mirror demote --discard' there allows its contents to be replaced";
 
@@ -61,6 +61,16 @@ pub fn check(source: &Found, target: &Found, is_unused: bool) -> Result<(), Role
         (_, Some(false)) => Err(RoleError::PromotedLater { from, to }),
         (_, None) => Err(RoleError::OtherPair { to, peer: target.peer.clone() }),
     }
+}
+
+/// What this side has to note, if both sides of one pair are primaries.
+pub fn conflict(this: &Mirror, other: &Mirror) -> Option<MirrorConflict> {
+    let are_primaries = [this.role, other.role] == [MirrorRole::Primary; 2] && this.pair == other.pair;
+    are_primaries.then_some(if this.epoch < other.epoch {
+        MirrorConflict::Older
+    } else {
+        MirrorConflict::Newer
+    })
 }
 
 /// The newest snapshot that a copy has received.

@@ -4,6 +4,7 @@
 //! sides have is deleted only after a newer one has arrived.
 
 use super::base::{Base, Pair};
+use super::kept::{self, Keeper};
 use super::receipt::Receipt;
 use super::side::{DIVERGED, ROUND, Side, common, is_named_by_time, is_of_round, named_by_time};
 use super::snapshots::UserSnapshots;
@@ -27,6 +28,8 @@ pub struct Job<'a> {
     /// Bytes per second.
     pub limit: Option<u64>,
     pub keep: usize,
+    /// For how long the copy keeps what a round replaces or deletes.
+    pub keep_for_s: u64,
     /// The copy's files get the quotas and I/O limits of the source's.
     pub copies_limits: bool,
     /// `None` leaves it as it is.
@@ -59,6 +62,7 @@ impl Job<'_> {
         let pair = Pair { sides: [source, target], identities: [&identities[0], &identities[1]] };
         let ([source, target], is_demoted) = (&pair.sides, theirs.role == MirrorRole::Demoted);
 
+        let keeper = Keeper::new(target, self.keep_for_s)?;
         let staged = Staged::open(target).map_err(at_target)?;
         let (sent, received) = (source.snapshots()?, target.snapshots()?);
         let both = common(&sent, &received);
@@ -85,7 +89,7 @@ impl Job<'_> {
         // Rounds that keep failing must not pile up snapshots on either side.
         let is_base = |other: &SnapshotInfo| base.id == Some(other.id);
         source.prune(|other| is_base(other) || other.id == snapshot.id || base.needs(other.id), 0)?;
-        target.prune(|other| is_base(other) || other.created_ms == theirs.synced_ms, self.keep + 1)?;
+        keeper.prune(|other| is_base(other) || other.created_ms == theirs.synced_ms, self.keep + 1)?;
 
         let files = list(here, snapshot.root).map_err(|error| error.at(&from))?;
         // After the first round the copy's own key is the source's.
@@ -115,6 +119,7 @@ impl Job<'_> {
             );
         }
 
+        kept::make_room(target, target.directory, super::snapshots::RESERVED)?;
         if is_demoted || base.is_in_doubt {
             // A snapshot that had arrived at the source, but was not published when that was promoted, is not part of
             // its contents, and is about to be pruned on both sides. Nor is one that has arrived in part.
@@ -132,7 +137,7 @@ impl Job<'_> {
         staged.clear().map_err(at_target)?;
         let of_users = UserSnapshots::of(&pair, &staged, &policies, &files, self.keep)?;
         check_unchanged(target, &theirs)?;
-        of_users.clear_way(&arrived, is_demoted, self.notify)?;
+        of_users.clear_way(&arrived, is_demoted, &keeper, self.notify)?;
         // A demoted side may have changed its files since the starting snapshot.
         let renamed = match is_demoted {
             true => Vec::new(),
@@ -157,7 +162,7 @@ impl Job<'_> {
             other.id == snapshot.id || sent.iter().chain(&received).all(|known| known.id != other.id)
         };
         source.prune(|other| is_recent(other) || receipt.needs(other.id), 0)?;
-        target.prune(|other| is_recent(other) || other.created_ms == synced_ms, self.keep)?;
+        keeper.prune(|other| is_recent(other) || other.created_ms == synced_ms, self.keep)?;
         staged::remove(target).map_err(at_target)?;
         problems.extend(delivered.problems);
         let skipped = receipt.files.into_iter().map(|file| file.path).collect();
@@ -225,7 +230,18 @@ impl Job<'_> {
         }
         let was = here.mirror(source.directory).map_err(at_source)?;
         let side = |place, mirror| roles::Found { place, mirror };
+        if let (Some(ours), Some(theirs), Some(found)) = (&was, &theirs, &found)
+            && let Some(conflict) = roles::conflict(ours, theirs)
+        {
+            let target = Side { site: there, path: to, directory: found.file };
+            // The failure of one cluster must not leave the other without its note.
+            let noted = source.set_conflict(Some(conflict));
+            target.set_conflict(roles::conflict(theirs, ours)).and(noted)?;
+        }
         roles::check(&side(source.path, was.as_ref()), &side(to, theirs.as_ref()), is_unused)?;
+        if was.is_some() {
+            source.set_conflict(None)?;
+        }
 
         // The source comes first: a copy whose pair no source knows would have to be demoted by hand.
         let mut ours = was.clone().unwrap_or_else(|| roles::first_primary(to, unix_ms()));

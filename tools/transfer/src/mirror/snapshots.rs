@@ -8,9 +8,11 @@
 //! copy's own directory: for a moment if their file was renamed, and for good if the source can't send them again.
 //!
 //! Invariant: the only snapshots that are deleted for good are those that a round has delivered, and the source has deleted.
+//! Even these are [kept](super::kept) for a time.
 
 use super::MirrorError;
 use super::base::{Base, Pair};
+use super::kept::{Keeper, is_kept, is_kept_round, make_room};
 use super::receipt::Receipt;
 use super::side::{DIVERGED, MOVING, REMOVED, ROUND, Side, is_named_by_time};
 use super::staged::Staged;
@@ -25,11 +27,11 @@ use crate::stream::Identity;
 use crate::tree::{self, Entry, Tree, join};
 use client::Result;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use wire::FileId;
 use wire::mds_api::{FileAttr, FileKind, MAX_SNAPSHOTS, MirrorRole, SnapshotId, SnapshotInfo};
+use wire::{FileId, Status};
 
 /// Of the snapshots that the copy's directory can have, so many are left to rounds, besides those of `--keep`.
-const RESERVED: usize = 8;
+pub const RESERVED: usize = 8;
 /// The name of the one entry in a snapshot that is moving.
 const CONTENTS: &str = "contents";
 
@@ -62,9 +64,15 @@ fn list<'a>(side: &Side, files: impl Iterator<Item = (&'a str, FileKind, FileId)
 
 pub type Owners = BTreeMap<String, (FileId, Vec<SnapshotInfo>)>;
 
-/// Those of the files of a snapshot.
+/// Those of the files of a snapshot that are to be sent.
 pub fn of_tree(side: &Side, tree: &Tree) -> crate::Result<Owners> {
-    list(side, tree.entries().iter().map(|entry| (&*entry.path, entry.attr.kind, entry.origin)))
+    let mut owners =
+        list(side, tree.entries().iter().map(|entry| (&*entry.path, entry.attr.kind, entry.origin)))?;
+    owners.retain(|_, (_, all)| {
+        all.retain(|snapshot| !is_kept(snapshot));
+        !all.is_empty()
+    });
+    Ok(owners)
 }
 
 /// Those of the files that [`tree::names`] has listed.
@@ -110,8 +118,11 @@ impl<'a> UserSnapshots<'a> {
         self.wanted.values().flat_map(|(_, all)| all).map(|snapshot| snapshot.id).collect()
     }
 
-    fn has_room(&self, snapshots_of_root: usize) -> bool {
-        snapshots_of_root + self.keep + RESERVED < MAX_SNAPSHOTS
+    /// Whether the copy's directory can have one more snapshot, if need be in place of a kept one.
+    fn has_room(&self) -> crate::Result<bool> {
+        let (target, reserved) = (&self.pair.sides[1], self.keep + RESERVED);
+        make_room(target, target.directory, reserved + 1)?;
+        Ok(target.snapshots()?.len() + reserved < MAX_SNAPSHOTS)
     }
 
     /// Prepares the rollback to `arrived`. A demoted side loses no snapshot: its source may have lost them.
@@ -119,13 +130,14 @@ impl<'a> UserSnapshots<'a> {
         &self,
         arrived: &SnapshotInfo,
         is_demoted: bool,
+        keeper: &Keeper,
         notify: &dyn Fn(&str),
     ) -> crate::Result<()> {
         let target = &self.pair.sides[1];
         let (site, failed) = (target.site, about(target.path));
         let live = tree::names(site, target.directory).map_err(failed)?;
         let owners = of_names(target, &live)?;
-        if owners.is_empty() {
+        if owners.values().flat_map(|(_, all)| all).all(is_kept_round) {
             return Ok(());
         }
         let next = tree::names(site, arrived.root).map_err(failed)?;
@@ -140,22 +152,24 @@ impl<'a> UserSnapshots<'a> {
             });
             let wanted_here = self.wanted.get(path).map_or(&[][..], |(_, all)| all);
             for snapshot in all {
-                if stays && wanted_here.iter().any(|wanted| wanted.id == snapshot.id) {
+                if stays && !is_kept(snapshot) && wanted_here.iter().any(|wanted| wanted.id == snapshot.id) {
                     continue;
                 }
                 if wanted_ids.contains(&snapshot.id) {
                     // If this fails, the snapshot is sent again.
-                    if self.has_room(target.snapshots()?.len())
+                    if self.has_room()?
                         && self.park(snapshot, &format!("{MOVING}{}", snapshot.id), CONTENTS).is_err()
                     {
                         target.check_reachable()?;
                     }
+                } else if stays && is_kept(snapshot) {
+                    continue;
                 } else {
                     let is_received = Receipt::of(site, snapshot).map_err(failed)?.is_some();
                     if stays && !is_received {
                         continue;
                     }
-                    if is_demoted || !is_received {
+                    if (is_demoted || !is_received) && !is_kept(snapshot) {
                         let short = &snapshot.name[..snapshot.name.len().min(80)];
                         let (name, place) =
                             (format!("{REMOVED}{short}-{}", snapshot.id), join(target.path, path));
@@ -170,6 +184,16 @@ impl<'a> UserSnapshots<'a> {
                             "snapshot '{short}' of {place} is kept in the snapshot '{name}' of {}",
                             target.path
                         ));
+                    } else if keeper.keeps() && stays {
+                        keeper.keep(*owner, snapshot, snapshot)?;
+                        continue;
+                    } else if keeper.keeps() && self.has_room()? {
+                        // If this round ends before it is renamed, the next one finds it under this name.
+                        match self.park(snapshot, &format!("{MOVING}{}", snapshot.id), path) {
+                            Ok(parked) => keeper.keep(target.directory, &parked, snapshot)?,
+                            Err(error) if is_for_lack_of_space(&error) => {}
+                            Err(error) => return Err(failed(error)),
+                        }
                     }
                 }
                 target.delete_unless_held(*owner, snapshot)?;
@@ -179,10 +203,10 @@ impl<'a> UserSnapshots<'a> {
     }
 
     /// Makes a snapshot of the copy's directory that has the contents of another one at this path.
-    fn park(&self, snapshot: &SnapshotInfo, name: &str, path: &str) -> Result<()> {
+    fn park(&self, snapshot: &SnapshotInfo, name: &str, path: &str) -> Result<SnapshotInfo> {
         let Side { site, directory, .. } = self.pair.sides[1];
-        if site.snapshots(directory)?.iter().any(|parked| parked.name == name) {
-            return Ok(());
+        if let Some(parked) = site.snapshots(directory)?.into_iter().find(|parked| parked.name == name) {
+            return Ok(parked);
         }
         self.staged.clear()?;
         let root = site.create(self.staged.directory(), "parked", FileKind::Directory, "")?.file;
@@ -195,8 +219,8 @@ impl<'a> UserSnapshots<'a> {
             (above.split_terminator('/').try_fold(root, mkdir)?, last),
         )?;
         let identity = Identity { id: shards::host::random_bytes(), name: name.into() };
-        site.freeze(directory, root, &identity, Some(snapshot.created_ms))?;
-        self.staged.clear()
+        let parked = site.freeze(directory, root, &identity, Some(snapshot.created_ms))?;
+        self.staged.clear().map(|()| parked)
     }
 
     /// After the round's snapshot was published. `round`: that snapshot on both sides; `tree`: its listing at the source;
@@ -314,9 +338,10 @@ impl<'a> UserSnapshots<'a> {
     ) -> crate::Result<()> {
         let at_target = |error| Fault::Target(error).to_error(self.pair, path);
         let [source, target] = &self.pair.sides;
-        if path.is_empty() && !self.has_room(target.snapshots()?.len()) {
+        if path.is_empty() && !self.has_room()? {
             return Err(MirrorError::TooManySnapshots { to: target.path.into() }.into());
         }
+        make_room(target, owners[1], 1)?;
         let tree = Tree::read(source.site, snapshot.root).map_err(about(source.path))?;
         tree.refusal().map_or(Ok(()), |refusal| Err(refusal.clone()))?;
         if let Some(bad) = tree.entries().iter().find(|entry| skipped.contains(&*join(path, &entry.path))) {
@@ -370,6 +395,10 @@ impl<'a> UserSnapshots<'a> {
         Receipt::new(snapshot.id, self.pair.identities).write(site, tree)?;
         site.freeze(owner, tree, &like, Some(snapshot.created_ms))
     }
+}
+
+fn is_for_lack_of_space(error: &client::ClientError) -> bool {
+    matches!(error.status(), Some(Status::QuotaExceeded | Status::NoSpace))
 }
 
 pub fn is_listed(site: &Site, owner: FileId, snapshot: &SnapshotInfo) -> Result<bool> {

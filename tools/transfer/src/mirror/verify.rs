@@ -1,6 +1,6 @@
 //! Compares the snapshots that both sides have, by names, attributes and checksums. It changes nothing.
 
-use super::side::{Side, common};
+use super::side::{OtherSide, Side, common};
 use super::{MirrorError, RoleError, directory, snapshots};
 use crate::Result;
 use crate::checksums::{Comparer, Differences};
@@ -11,18 +11,10 @@ use crate::tree::{self, Entry, Tree, join};
 use admin::Access;
 use admin::display::human;
 use std::ops::Range;
-use std::path::Path;
 use std::time::Duration;
 use wire::FileId;
 use wire::encryption::{KEY_XATTR, Salt};
 use wire::mds_api::{MirrorRole, SnapshotInfo};
-
-/// Where the other side is. What is `None` is taken from this side.
-pub struct OtherSide<'a> {
-    pub cluster: Option<&'a str>,
-    pub path: Option<&'a str>,
-    pub etc: Option<&'a Path>,
-}
 
 pub struct Verified {
     /// `CLUSTER:PATH`, as is `copy`.
@@ -162,14 +154,7 @@ pub fn verify(access: &Access, path: &str, other: &OtherSide, timeout: Duration)
     };
     let here = Site::connect(access, "mirror verify", timeout)?;
     let (our_directory, ours, our_place) = state(&here, &path)?;
-    let (peer, peer_path) =
-        ours.peer.split_once(":/").ok_or_else(|| MirrorError::NoPeer { path: path.clone() })?;
-    let to_path = plain_path(other.path.unwrap_or(peer_path))?;
-    let other = Access {
-        cluster: other.cluster.unwrap_or(peer).into(),
-        etc: other.etc.unwrap_or(&access.etc).into(),
-    };
-    wire::check_cluster_name(&other.cluster).map_err(|reason| MirrorError::PeerName { reason })?;
+    let (other, to_path) = other.locate(access, &path, &ours)?;
     if other == *access && to_path == path {
         return Err(MirrorError::ComparedWithItself { path }.into());
     }

@@ -108,6 +108,7 @@ pub(super) fn internal(state: &State, op: &Internal) -> Vec<Change> {
         | Internal::SetDrives { .. }
         | Internal::SetExports { .. }
         | Internal::Space(_)
+        | Internal::Ran(_)
         | Internal::SetSeats { .. } => return Vec::new(),
     };
     vec![found]

@@ -110,6 +110,8 @@ fn of_op(state: &State, op: &Op, is_of_session: bool, author: &Author) -> Vec<Ch
                 return snapshots::mirror(state, *directory, [expected, new], *contents);
             }
             MirrorOp::Stage { .. } | MirrorOp::Discard { .. } | MirrorOp::Hold { .. } => None,
+            MirrorOp::Keep { file, id, name, .. } => snapshots::kept(state, *file, *id, name),
+            MirrorOp::SetConflict { .. } => None,
         },
 
         Op::NewCs { host, .. } => Some(Change::of_cluster("make-cs").becomes(host)),

@@ -39,6 +39,11 @@ fn rollback(state: &State, file: FileId, to: FileId) -> Change {
     }
 }
 
+pub(super) fn kept(state: &State, file: FileId, id: [u8; 16], name: &str) -> Option<Change> {
+    let taken = state.snapshots().of(file).iter().find(|taken| taken.id == id)?;
+    Some(Change::on(state, DELETE_SNAPSHOT, file).named(&taken.name).becomes(name))
+}
+
 /// `records`: the old and the new one. The rounds of a mirror change its contents and its time, and are not recorded.
 pub(super) fn mirror(
     state: &State,
