@@ -95,6 +95,7 @@ pub struct Master {
     copy_rates: cluster::copy_rates::CopyRates,
     early_expiry: files::trash::EarlyExpiry,
     quota_expiry: files::kept_volumes::QuotaExpiry,
+    kept_snapshots: files::kept_snapshots::KeptSnapshots,
     coding: chunks::coding::Coding,
     evacuations: Evacuations,
     stop_grants: clients::hosts::StopGrants,

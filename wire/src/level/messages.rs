@@ -7,7 +7,7 @@ use super::FeatureLevel;
 use crate::Kind;
 use crate::archive::{ArchiveCommand, ArchiveReply};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
-use crate::mds_api::{ClientNote, MdsReply, MdsRequest, RightsChange, RightsRequest};
+use crate::mds_api::{ClientNote, MdsReply, MdsRequest, MirrorRequest, RightsChange, RightsRequest};
 
 impl Kind {
     /// The oldest protocol version that has this kind of message. Frames carry it, not their sender's newest version.
@@ -56,6 +56,7 @@ macro_rules! message_levels {
 //     Self::Hosts(request) if matches!(**request, HostRequest::Name { .. }) => L10,
 message_levels! {
     MdsRequest {
+        Self::Mirror(request) if matches!(**request, MirrorRequest::Keep { .. } | MirrorRequest::SetConflict { .. }) => L10,
         Self::Rights(request) if matches!(
             **request,
             RightsRequest::Tokens | RightsRequest::Change(RightsChange::IssueToken { .. } | RightsChange::FinishJoin { .. })

@@ -25,7 +25,7 @@ fn log_hashes() -> Vec<Sample> {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), tokens()].concat()
+    [log_hashes(), tokens(), super::mirrors::guard_samples()].concat()
 }
 
 fn tokens() -> Vec<Sample> {

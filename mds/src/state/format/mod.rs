@@ -101,6 +101,7 @@ pub(in crate::state) enum Block {
     DefaultReplicas(u8),
     LogHash(u64),
     TokenPurposes(Vec<(wire::token::TokenId, stored::TokenPurpose)>),
+    RunningTime(Box<super::RunningTime>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

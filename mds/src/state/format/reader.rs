@@ -125,6 +125,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Drives(_)
         | B::Seats(_)
         | B::Sites(_)
+        | B::RunningTime(_)
         | B::Rights(_)
         | B::TokenPurposes(_)
         | B::Events(_) => cluster::load(cluster, block),

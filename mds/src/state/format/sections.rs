@@ -67,6 +67,7 @@ pub(in crate::state) enum Order {
     Sites,
     Audit,
     LogHash,
+    RunningTime,
     End,
 }
 
