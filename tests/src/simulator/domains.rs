@@ -135,6 +135,10 @@ pub fn small_hosts_fill_up(seed: u64) -> Result<(), String> {
     let hosts = if seed % 3 == 0 { &[0, 0, 0, 1][..] } else { &[0, 0, 0, 1, 2] };
     let cluster = &mut cluster_on(seed, hosts, 16, FeatureLevel::NEWEST)?;
     cluster.check_domains(Domains::host_of);
+    if seed % 4 >= 2 {
+        let (name, value) = ("per-domain".into(), "2".into());
+        cluster.ask(MdsRequest::SetPolicy { file: ROOT, name, value, recursive: false })?;
+    }
     let mut image = Image::new(cluster, "image", 12)?;
     if seed % 2 == 0 {
         restart_master(cluster);

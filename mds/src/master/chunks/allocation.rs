@@ -88,13 +88,14 @@ fn complete_domains(
     policy: &Policy,
     cx: &mut Context<'_>,
 ) -> Option<Vec<CsId>> {
+    let apart = &Policy { per_domain: 0, ..*policy };
     while registry.servers(cx).lack_domains(policy, &set) {
         let taken = pool.views(&set);
         let mut spare = registry.servers(cx).last_resorts(pool);
-        spare.retain(|view| !placement::is_domain_full(view, &taken, policy));
+        spare.retain(|view| !placement::is_domain_full(view, &taken, apart));
         let added = placement::choose(&spare, policy, 1, 1, &taken, &mut || cx.io.random())?;
         if set.len() >= usize::from(policy.normal) {
-            let duplicate = taken.iter().rposition(|view| placement::is_domain_full(view, &taken, policy));
+            let duplicate = taken.iter().rposition(|view| placement::is_domain_full(view, &taken, apart));
             set.remove(duplicate.expect("the set shares a failure domain"));
         }
         set.extend(added);

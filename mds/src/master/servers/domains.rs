@@ -21,7 +21,7 @@ impl Servers<'_> {
     fn chunk_lacks_domains(self, view: &ChunkView, set: &[CsId], is_stopped: &dyn Fn(CsId) -> bool) -> bool {
         let is_reached = |cs| set.first().is_none_or(|primary| self.reaches(*primary, cs));
         let is_up = |cs| self.fitness(cs).keeps_domain_up() && is_reached(cs) && !is_stopped(cs);
-        queries::lack_domains(self.state.cluster(), &view.policy, set, &is_up)
+        queries::set_lacks_domains(self.state.cluster(), &view.policy, set, &is_up)
     }
 
     /// Whether writes go on when only these replicas of a chunk are in sync.

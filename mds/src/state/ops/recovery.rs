@@ -297,7 +297,7 @@ fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
     tables.chunks.history_mut().set_had_in_sync(chunk, (in_sync < usize::from(had)).then_some(had));
     let servers: Vec<CsId> = set[..in_sync].iter().map(|(cs, _)| *cs).collect();
     let before: Vec<CsId> = record.replicas.iter().chain(set.iter().copied()).map(|(cs, _)| cs).collect();
-    let lacks_domains = queries::lack_domains(tables.cluster, &policy, &servers, &|_| true)
+    let lacks_domains = queries::set_lacks_domains(tables.cluster, &policy, &servers, &|_| true)
         && queries::spread(tables.cluster, &policy, &servers)
             < queries::spread(tables.cluster, &policy, &before);
     tables.chunks.history_mut().set_lacks_domains(chunk, lacks_domains);

@@ -8,7 +8,7 @@ use crate::state::chunks::{Chunks, Replicas};
 use crate::state::cluster::Cluster;
 use crate::state::command::{SetAction, SetChange};
 use crate::state::namespace::Namespace;
-use crate::state::queries::{chunk_view, lack_domains, spread};
+use crate::state::queries::{chunk_view, set_lacks_domains, spread};
 use crate::state::snapshots::Snapshots;
 use shards::mutant::{Mutant, on};
 use wire::data::MAX_REPLICAS;
@@ -153,7 +153,7 @@ pub(super) fn will_lack_domains(cluster: &Cluster, old: &ChunkView, in_sync: &[C
     let has_lost_one = || spread(cluster, &old.policy, in_sync) < spread(cluster, &old.policy, &before);
     let would_resume = old.lacks_minimum() && in_sync.len() > before.len();
     (old.lacks_domains || would_resume || has_lost_one())
-        && lack_domains(cluster, &old.policy, in_sync, &|_| true)
+        && set_lacks_domains(cluster, &old.policy, in_sync, &|_| true)
         && !on(Mutant::LostDomainStopsNoWrite)
 }
 

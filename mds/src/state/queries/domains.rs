@@ -1,6 +1,6 @@
 //! Counts replicas by their failure domains (docs/internals/placement.md, "The minimum in failure domains").
 //!
-//! The *spread* of some servers is their number, without those that are more in one failure domain than the policy wants.
+//! The *spread* of some servers is the number of their failure domains.
 
 use crate::state::cluster::Cluster;
 use crate::state::config;
@@ -40,7 +40,7 @@ fn spread_up_to(most: u8, cluster: &Cluster, policy: &Policy, servers: impl Iter
             Some(record) => domain_of(cs, &record.host_id, &record.location, policy.domain),
             None => (cs, &[][..]),
         };
-        if counted.iter().filter(|other| **other == domain).count() < policy.most_per_domain() {
+        if !counted.contains(&domain) {
             counted.push(domain);
         }
     }
@@ -61,7 +61,7 @@ pub fn required_spread(cluster: &Cluster, policy: &Policy, is_up: &dyn Fn(CsId) 
         return policy.minimum.into();
     }
     let up = spread_up_to(policy.minimum, cluster, policy, staying().filter(|cs| is_up(*cs)));
-    up.max(all.saturating_sub(policy.most_per_domain())).min(policy.minimum.into())
+    up.max(all.saturating_sub(1)).min(policy.minimum.into())
 }
 
 /// Whether the minimum counts failure domains, and not only replicas.
@@ -69,7 +69,7 @@ fn counts_domains(cluster: &Cluster) -> bool {
     cluster.rules().counts_domains() && cluster.config_number(config::STRICT_DOMAINS) == 1
 }
 
-/// Whether these servers share failure domains, and are in too few of them for a write.
+/// Whether these servers share failure domains, and are in too few of them for a new chunk.
 pub fn lack_domains(
     cluster: &Cluster,
     policy: &Policy,
@@ -81,4 +81,15 @@ pub fn lack_domains(
         && counts_domains(cluster)
         && spread < required_spread(cluster, policy, is_up)
         && !on(Mutant::MinimumCountsReplicas)
+}
+
+/// The same for the in-sync replicas of a chunk that exists. Under `per-domain`, a cluster with too few domains does not
+/// have to know first that one is down: the site that wins a split goes on at once.
+pub fn set_lacks_domains(
+    cluster: &Cluster,
+    policy: &Policy,
+    in_sync: &[CsId],
+    is_up: &dyn Fn(CsId) -> bool,
+) -> bool {
+    lack_domains(cluster, policy, in_sync, &|cs| !policy.is_capped() && is_up(cs))
 }

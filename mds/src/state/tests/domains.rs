@@ -80,6 +80,16 @@ fn a_chunk_that_has_always_been_on_one_host_stays_writable() {
 }
 
 #[test]
+fn replicas_that_may_share_a_host_are_enough_only_in_a_cluster_with_too_few_hosts() {
+    for (hosts, waits) in [([1, 1, 2, 3], true), ([1, 1, 2, 2], false)] {
+        let mut b = Bench::on_hosts(FeatureLevel::NEWEST, &hosts);
+        b.set_attribute(ROOT, "per-domain", "2");
+        let (_, chunk) = b.chunk();
+        assert_eq!(b.waits_after(chunk, lose(3)), waits);
+    }
+}
+
+#[test]
 fn the_entries_of_the_last_release_count_replicas() {
     let mut b = Bench::on_hosts(FeatureLevel::L9, &[1, 1, 2, 3]);
     assert_eq!(b.replicas_of(ROOT), (1, 1));
