@@ -211,7 +211,7 @@ fn kept_volumes_use_no_quota_but_are_bounded_by_it_and_must_fit_to_return() {
         assert_eq!((b.used("/t"), expiry.search(&b.state)), (0, files[..displaced].to_vec()));
     }
     b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(files.drain(..2).collect()))));
-    assert_eq!(QuotaExpiry::default().search(&b.state), []);
+    assert!(QuotaExpiry::default().search(&b.state).is_empty());
 
     assert_eq!(status(&b.open(ME, files[0], LeaseMode::Write)), Status::NotFound);
     opened(b.open(ME, files[0], LeaseMode::Read));
