@@ -89,18 +89,18 @@ fn a_clone_of_a_running_chunk_server_is_refused_and_leaves_no_trace() {
 
 /// A cluster that is down, with the files "old" and "new". Its metadata server runs on a copy from between the two, and the
 /// newest directory is "aside".
-fn with_old_metadata(name: &str, setting: &str) -> Cluster {
+fn with_old_metadata(name: &str, copies: usize) -> Cluster {
     let c = Cluster::new(name);
     let up = || c.up_with(&["--mds", "1", "--shards", "1", "--capacity", "512M"]);
     up();
-    c.admin(&["set-config", setting]);
+    c.admin(&["set-config", &format!("mds.archive.copies={copies}")]);
     write_synced(&c.mnt("old"), &pattern(1, 256));
     c.down();
     let (server, copy) = (c.dir.path("mds1"), c.dir.path("copy"));
     run_command(Command::new("cp").args(["-a", &server, &copy])).ok();
     up();
     write_synced(&c.mnt("new"), &pattern(2, 256));
-    wait_until("it is archived", LONG, || c.json(&["health"])["archive"]["lag_ms"] == 0);
+    c.wait_archived(copies);
     c.down();
     fs::rename(&server, c.dir.path("aside")).unwrap();
     fs::rename(&copy, &server).unwrap();
@@ -109,7 +109,7 @@ fn with_old_metadata(name: &str, setting: &str) -> Cluster {
 
 #[test]
 fn an_old_copy_of_a_metadata_server_stops_and_is_recovered_from_the_archive() {
-    let c = with_old_metadata("reverted-mds", "mds.archive.copies=3");
+    let c = with_old_metadata("reverted-mds", 3);
     let (server, etc) = (c.dir.path("mds1"), c.dir.path("etc"));
     let start = |name: &str| Running::start("pstorage-csd", &["-r", &c.dir.path(name), "--etc", &etc]);
     let servers = ["cs1", "cs2"].map(start);
@@ -130,7 +130,7 @@ fn an_old_copy_of_a_metadata_server_stops_and_is_recovered_from_the_archive() {
 
 #[test]
 fn without_an_archive_an_old_copy_of_a_metadata_server_has_nothing_deleted_or_overwritten() {
-    let c = with_old_metadata("old-mds", "mds.archive.copies=0");
+    let c = with_old_metadata("old-mds", 0);
     c.up_with(&[]);
     wait_until("the event log to say so", LONG, || {
         c.admin(&["get-event"]).contains("the metadata is older than the data")

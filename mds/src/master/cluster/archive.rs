@@ -31,7 +31,8 @@ pub(super) fn is_on(state: &State) -> bool {
 pub(super) fn source<'a>(cx: &'a mut Context<'_>) -> (Source<'a>, &'a mut dyn Io) {
     let history = cx.state.cluster_info().id.expect("a master's state has an identity");
     let (state, hashes, removed) = (cx.state, cx.hashes, cx.removed);
-    (Source { state, log: cx.consensus.store(), hashes, removed, history }, cx.io)
+    let io: &mut dyn Io = &mut *cx.io;
+    (Source { state, log: cx.consensus.store(), hashes, removed, history }, io)
 }
 
 impl Archiving {
