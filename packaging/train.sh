@@ -14,9 +14,12 @@ fi
 ip link set lo up
 dir=$PSTORAGE_TRAIN_DIR/cluster
 export PATH=$programs:$PATH PSTORAGE_ETC=$dir/etc
-for sockets in off on; do
-    export PSTORAGE_LOCAL_SOCKETS=$sockets
-    pstorage local up "$dir" --capacity 2G --journal-size 256M
+for path in tcp tls local; do
+    export PSTORAGE_LOCAL_SOCKETS=off
+    options=(--capacity 2G --journal-size 256M)
+    [ $path != tcp ] || options+=(--no-encrypt)
+    [ $path != local ] || PSTORAGE_LOCAL_SOCKETS=on
+    pstorage local up "$dir" "${options[@]}"
     # The server prints a line when it listens.
     exec 3< <(exec pstorage -c local vhost-user-blk /disk --create 256M --socket "$dir/disk.sock")
     server=$!

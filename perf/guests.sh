@@ -56,9 +56,9 @@ page_through() {
 repeat() { while sleep 1; do "$@" || true; done; }
 
 ip link set lo up
-"$bin/pstorage" local up "$cluster" --shards 1 --capacity 4G >&2
+"$bin/pstorage" local up "$cluster" --no-encrypt --shards 1 --capacity 4G >&2
 for number in 1 2 3; do with_metrics "$number"; done
-token=$("$bin/pstorage" make-token --role client --expires 1d)
+token=$("$bin/pstorage" make-token --api --role client --expires 1d)
 coproc lab { "$bin/pcs-lab" guests --etc "$cluster/etc" --guests "$guests" --attached "$attached" --seconds "${SECONDS_EACH:-60}"; }
 lab_pid=$!
 exec {from_lab}<&"${lab[0]}"

@@ -13,7 +13,7 @@ export PSTORAGE_LOCAL_SOCKETS=off
 # idle SERVERS [OPTION]
 idle() (
     home=$(mktemp -d "$work/mds.XXXXXX")
-    "$bin/pstorage" -c scale --etc "$home/settings" make-mds -I -a "$address" -r "$home/mds" >&2
+    "$bin/pstorage" -c scale --etc "$home/settings" make-mds -I --open --no-encrypt -a "$address" -r "$home/mds" >&2
     "$bin/pstorage-mdsd" -r "$home/mds" --etc "$home/settings" --no-mdns >&2 &
     master=$!
     trap 'kill $master; wait' EXIT

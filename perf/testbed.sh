@@ -98,7 +98,10 @@ start_cs() {
 start_pstorage() {
     local bin=$1 number
     export PSTORAGE_NAME=bench PSTORAGE_ETC=$work/etc
-    on_servers "$bin/pstorage" make-mds -I -a 10.77.1.1 -r "$work/mds" > /dev/null
+    # The other systems run without TLS too. Older builds, which are compared with, have neither option nor need it.
+    local plain=()
+    [[ $("$bin/pstorage" make-mds --help) != *--no-encrypt* ]] || plain=(--open --no-encrypt)
+    on_servers "$bin/pstorage" make-mds -I "${plain[@]}" -a 10.77.1.1 -r "$work/mds" > /dev/null
     start mds nsenter --net=/run/netns/servers "$bin/pstorage-mdsd" -r "$work/mds" --no-mdns
     for number in 1 2 3; do
         mkdir "$work/etc$number"

@@ -33,7 +33,7 @@ outside() {
 
 check() { # OPTIONS OF MAKE-TOKEN...
     local token
-    token=$("$bin/pstorage" make-token "$@")
+    token=$("$bin/pstorage" make-token --api "$@")
     (cd "$dir" && NO_PROXY=127.0.0.1 "$venv/bin/schemathesis" --config-file "$here/tests/schemathesis.toml" run "$url/openapi.json" \
         --url "$url" --header "Authorization: Bearer $token" --max-examples "${EXAMPLES:-100}" ${SEED:+--seed "$SEED"}) ||
         fail "schemathesis has found the above with a token of $*"

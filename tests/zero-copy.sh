@@ -82,7 +82,7 @@ make_cluster() {
     ip tuntap add tap0 mode tap vnet_hdr
     ip address add 10.77.2.1/24 dev tap0
     ip link set tap0 up
-    pstorage make-mds -I -a 10.77.2.1 -r "$work/mds"
+    pstorage make-mds -I --open --no-encrypt -a 10.77.2.1 -r "$work/mds"
     start mds pstorage-mdsd -r "$work/mds" --no-mdns
     await pstorage stat
     for name in cs1 cs2; do

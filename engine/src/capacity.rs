@@ -169,6 +169,7 @@ mod tests {
             journal_bytes: 4 << 20,
             journal_tag: None,
             map_cache_bytes: None,
+            needs_key: false,
             cache: None,
         }
     }

@@ -84,6 +84,9 @@ pub struct CsControl {
     /// Memory of all shards together for map pages. `None`: it follows from the capacity and the host's budget (`memory.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_cache_bytes: Option<u64>,
+    /// Its cluster has a key. Without the host's key file the server would take it for an open one, and admit everybody.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_key: bool,
 }
 
 /// The read cache on SSD.

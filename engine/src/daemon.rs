@@ -19,6 +19,7 @@ use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 use wire::ShardIndex;
 use wire::auth::Credentials;
+use wire::level::Feature;
 
 /// For a directory that must be migrated first. The systemd unit counts it as a failure, and does not restart the server.
 const TOO_OLD_STATUS: u8 = 4;
@@ -100,6 +101,7 @@ fn run(args: &Args) -> Result<(), String> {
     let mds = service::retry_at_boot(DISCOVER_WITHIN, || discovery::mds_of(&args.etc, &control.cluster));
     let mds = mds.map_err(|e| e.to_string())?;
     let credentials = Credentials::load(&args.etc, &control.cluster)?;
+    require_key(&args.dir, &mut control, &credentials)?;
     let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
     let mut made = check_made(&args.dir, &control)?;
     crate::capacity::fit(&args.dir, &mut control)?;
@@ -339,6 +341,24 @@ fn follow_host(args: &Args, control: &mut CsControl) -> bool {
         Err(why) => tracing::error!(why, "host_id_unreadable: this server counts as on its last host"),
     }
     false
+}
+
+/// Refuses to run without a key in a cluster that has one. A server that was made before that was recorded records it now.
+fn require_key(dir: &Path, control: &mut CsControl, credentials: &Credentials) -> Result<(), String> {
+    if control.needs_key && credentials.is_open() {
+        let cluster = &control.cluster;
+        return Err(format!(
+            "this node is not authenticated: it has no key of cluster '{cluster}'. Run 'pstorage -c {cluster} auth-node'"
+        ));
+    }
+    if !control.needs_key && !credentials.is_open() && control.feature_level.has(Feature::KeyRequired) {
+        control.needs_key = true;
+        // A full or read-only file system must not keep the server from serving what it has.
+        if let Err(why) = shards::control::write(dir, control) {
+            tracing::warn!(why, "key_requirement_not_recorded");
+        }
+    }
+    Ok(())
 }
 
 /// Location of this host for failure domains; empty if not configured.

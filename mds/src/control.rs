@@ -69,6 +69,9 @@ pub struct MdsControl {
     /// It was made as a witness. Once it has run, the flag in the cluster's state counts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
+    /// It was made for a cluster with `net.encrypt=off`. Once the cluster's state has that setting, that counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub plain: bool,
 }
 
 /// Room for 65,000 single changes (a block each) between two snapshots of the state, and for 160,000 while one is
@@ -130,6 +133,7 @@ impl MdsControl {
             peers: peers.to_vec(),
             journal_bytes: JOURNAL_BYTES,
             witness: false,
+            plain: false,
         }
     }
 

@@ -93,6 +93,7 @@ fn run(args: &Args, control: MdsControl) -> Result<(), String> {
     let dir = args.dir.clone();
     config.control_text = std::sync::Arc::new(move |control| shards::control::text(Some(&dir), control));
     config.foundation = control::read_foundation(&args.dir)?;
+    config.first_encrypt = Some(!config.control.plain);
     config.license_makers = license_makers(&args.etc)?;
     config.slow_request = Duration::from_millis(args.slow_request_ms);
     config.memory_bytes = shards::host::resident_bytes;

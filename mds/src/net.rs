@@ -13,7 +13,7 @@
 //!   that connect to each other at the same time don't compete. The exception is a server that was added while this one
 //!   was away, and may be the master by now: it is answered on its own connection. Otherwise this server would never
 //!   get the log entries with the new one's address;
-//! - while the cluster encrypts, plain connections carry nothing but refusals; in a cluster with a password lines
+//! - while the cluster encrypts, plain connections from the network carry nothing but refusals; in a cluster with a password lines
 //!   between metadata servers always use TLS, as the log holds the cluster's secrets;
 //! - from one address [`MOST_TRIES`] passwords can be tried per minute;
 //! - a connection that a follower relays has the address and the channel of its caller, who shakes hands like any other
@@ -288,6 +288,8 @@ impl Net {
             tracing::info!(on = rules.encrypts, "encryption");
             self.others_encrypt = false;
         }
+        // Local peers learn of it from their next handshake.
+        let ends_local = rules.encrypts && !self.rules.encrypts;
         let is_new_cluster_info = self.rules.cluster_info != rules.cluster_info;
         self.rules = rules;
         let mut broken = Vec::new();
@@ -295,7 +297,8 @@ impl Net {
             if is_new_cluster_info && entry.follows_cluster_info() {
                 io.send(conn, self.rules.cluster_info.frame().into_raw());
             }
-            if self.rules.encrypts && self.channel(conn, io) == Channel::Plain {
+            let channel = self.channel(conn, io);
+            if self.rules.encrypts && channel == Channel::Plain || ends_local && channel == Channel::Local {
                 broken.push((conn, "the cluster encrypts from now on".to_string()));
             } else if let Err(refused) = self.admit(entry.member.as_ref(), entry.agreed.as_ref()) {
                 broken.push((conn, refused.reason));
@@ -444,6 +447,7 @@ impl Net {
             peer,
         };
         let line = self.lines.get_mut(&id).expect("only known servers are connected to");
+        io.encrypt_within_host(line.addr);
         let dialer = Dialer::dial(io, line.addr, caller, Callee::Mds);
         (line.conn, line.peer) = (Some(dialer.conn()), None);
         self.conns.insert(dialer.conn(), Conn::new(Role::Line(id, dialer), line.addr, io.now()));
@@ -546,6 +550,7 @@ impl Net {
         let addr = self.conns.remove(&conn).and_then(|entry| entry.addr).expect("it was accepted");
         let from = RelayedFrom::new(self.me, addr, io.channel(conn));
         io.encrypt(self.encrypts_lines() || from.certificate.is_some());
+        io.encrypt_within_host(master);
         let (credentials, cluster) = (&self.credentials, &self.cluster);
         // Under this server's name, the connection would replace its line.
         let me =
@@ -560,7 +565,9 @@ impl Net {
         let entry = &self.conns[&conn];
         let via = Via { from, member: entry.member };
         self.check_relay(&via)?;
-        if io.channel(conn) == Channel::Plain && (from.certificate.is_some() || !self.credentials.is_open()) {
+        if io.channel(conn).certificate().is_none()
+            && (from.certificate.is_some() || !self.credentials.is_open())
+        {
             return Err("the relay needs TLS".into());
         }
         // Such a caller is on the follower's host, not on this one.
@@ -626,7 +633,7 @@ impl Net {
                 Vec::new()
             }
             Ok(Step::Finished { peer: Peer::Mds { .. }, .. })
-                if !self.credentials.is_open() && self.channel(conn, io) == Channel::Plain =>
+                if !self.credentials.is_open() && self.channel(conn, io).certificate().is_none() =>
             {
                 let detail = "metadata servers of a cluster with a password connect through TLS";
                 self.refused(conn, HandshakeFailed::new(Status::NotEncrypted, detail.into()), io)

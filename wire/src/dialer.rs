@@ -10,7 +10,7 @@ use crate::hello::{Agreed, HandshakeFailed, Initiator, Peer, Rules, Step};
 use crate::master_route::RelayToMaster;
 use crate::progress::LARGE_PING_BYTES;
 use crate::{ClusterInfo, Frame, Head, Kind, Status};
-use base::{BufMut, ConnId, Io, Timestamp};
+use base::{BufMut, Channel, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -63,7 +63,11 @@ struct Relay {
 #[derive(Debug)]
 pub struct Dialer {
     conn: ConnId,
+    addr: SocketAddr,
     initiator: Box<Initiator>,
+    /// The handshake is that with the master, behind a follower.
+    is_relayed: bool,
+    demands_tls: bool,
     is_open: bool,
     was_answered: bool,
     test: PacketTest,
@@ -82,6 +86,9 @@ impl Dialer {
         io.send(conn, hello.into_raw());
         Dialer {
             conn,
+            addr,
+            is_relayed: false,
+            demands_tls: false,
             initiator: Box::new(initiator.with_cluster_info(caller.cluster_info)),
             is_open: false,
             was_answered: false,
@@ -114,6 +121,9 @@ impl Dialer {
         let (conn, now) = (io.connect(addr), io.now());
         Dialer {
             conn,
+            addr,
+            is_relayed: false,
+            demands_tls: false,
             initiator: Box::new(initiator),
             is_open: true,
             was_answered: true,
@@ -141,6 +151,11 @@ impl Dialer {
 
     pub fn is_open(&self) -> bool {
         self.is_open
+    }
+
+    /// Whether the other side has said that the cluster encrypts, by a refusal or when it accepted a local connection.
+    pub fn demands_tls(&self) -> bool {
+        self.demands_tls
     }
 
     /// Whether anything has arrived, if only a refusal.
@@ -181,7 +196,7 @@ impl Dialer {
     fn shake_hands(&mut self, io: &mut dyn Io, frame: &Frame, rules: &Rules) -> Dialed {
         self.was_answered = true;
         if let Some(relay) = self.relay.take_if(|relay| relay.is_asked && frame.head.kind == Kind::Relayed) {
-            *self.initiator = relay.initiator;
+            (*self.initiator, self.is_relayed) = (relay.initiator, true);
             io.send(self.conn, relay.hello.into_raw());
             return Dialed::Nothing;
         }
@@ -195,7 +210,17 @@ impl Dialer {
             self.is_open = true;
             return Dialed::Open(peer);
         }
-        let step = self.initiator.on_frame(frame, io.channel(self.conn));
+        let channel = io.channel(self.conn);
+        if frame.head.status == Status::NotEncrypted {
+            self.demands_tls = true;
+            io.encrypt(true);
+            if frame.head.kind == Kind::Refused && channel == Channel::Local {
+                io.encrypt_within_host(self.addr);
+            }
+        }
+        // A relayed connection goes on through the network.
+        let is_plain = self.is_relayed && channel == Channel::Local;
+        let step = self.initiator.on_frame(frame, if is_plain { Channel::Plain } else { channel });
         match step.and_then(|step| rules.admit(self.member()).map(|()| step)) {
             Ok(Step::Send(proof)) => {
                 io.send(self.conn, proof.into_raw());
@@ -217,9 +242,6 @@ impl Dialer {
                 Dialed::Open(peer)
             }
             Err(failed) => {
-                if failed.status == Status::NotEncrypted {
-                    io.encrypt(true);
-                }
                 if let Some(reply) = &failed.reply {
                     io.send(self.conn, reply.encode());
                 }
@@ -257,7 +279,6 @@ mod tests {
     use super::*;
     use crate::NodeId;
     use crate::hello::Acceptor;
-    use base::Channel;
     use sim::{NetAsk, TestIo};
 
     fn sent(io: &mut TestIo) -> Vec<Frame> {

@@ -12,7 +12,11 @@
 //!
 //! A proof is a node's certificate and a signature ([`crate::auth`]); clusters without a password have none.
 //! The proofs also cover the channel ([`Channel`]). On an encrypted one this is the certificate that the acceptor has
-//! shown, so a man in the middle can't relay them.
+//! shown, so a man in the middle can't relay them. They also say whether it is local, so that a proof that has crossed the
+//! network is of no use on a Unix socket.
+//!
+//! A cluster that encrypts accepts a local channel. Its Welcome then has the status NotEncrypted: the initiator, which was
+//! never refused, must know of the setting before it calls another host.
 //!
 //! The initiator may send requests behind its Proof without waiting for Welcome. A peer's identity contains a
 //! `generation` that grows with each connection or process start. On a new connection of a peer, the acceptor closes
@@ -21,6 +25,7 @@
 
 use crate::auth::{Credentials, Member, NotBelieved, Proof};
 use crate::frame::{VERSION, VERSION_OLDEST};
+use crate::level::Feature;
 use crate::mds_api::Release;
 use crate::rights::{Rights, Roles};
 use crate::{
@@ -287,7 +292,7 @@ pub fn makes_room(
 /// What a server requires of its peers besides a proof.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rules {
-    /// Unencrypted connections are refused ([`Status::NotEncrypted`]).
+    /// Unencrypted connections from the network are refused ([`Status::NotEncrypted`]).
     pub encrypts: bool,
     /// Nodes that were removed from the cluster ([`Status::TakenOut`]).
     pub taken_out: BTreeSet<NodeId>,
@@ -534,11 +539,12 @@ impl Acceptor {
         channel: Channel,
         rules: &Rules,
     ) -> Result<Step, HandshakeFailed> {
-        if rules.encrypts && channel == Channel::Plain && frame.head.kind != Kind::Refused {
-            return Err(fail(
-                Status::NotEncrypted,
-                "this cluster encrypts its traffic (net.encrypt): connect through TLS".into(),
-            ));
+        // A Hello is first told of what TLS would not cure.
+        if rules.encrypts
+            && channel == Channel::Plain
+            && !matches!(frame.head.kind, Kind::Hello | Kind::Refused)
+        {
+            return Err(needs_tls());
         }
         let (challenged, proof, theirs) = match (frame.head.kind, &self.challenged) {
             (Kind::Hello, None) => {
@@ -569,7 +575,10 @@ impl Acceptor {
         }
         check_recovery((self.me, rules.cluster_info), (peer, agreed.cluster_info))?;
         self.agreed = Some(agreed);
-        Ok(Step::Finished { send: Some(Frame::bare(Head::new(Kind::Welcome, 0))), peer, member })
+        let status =
+            if rules.encrypts && channel == Channel::Local { Status::NotEncrypted } else { Status::Ok };
+        let welcome = Frame::bare(Head { status, ..Head::new(Kind::Welcome, 0) });
+        Ok(Step::Finished { send: Some(welcome), peer, member })
     }
 
     fn challenge(&mut self, hello: Hello, channel: Channel, rules: &Rules) -> Result<Step, HandshakeFailed> {
@@ -587,6 +596,9 @@ impl Acceptor {
             return Err(other_cluster(&self.cluster, &hello.cluster));
         }
         check_protocol(rules.cluster_info.level, version)?;
+        if rules.encrypts && as_seen_by(version, channel) == Channel::Plain {
+            return Err(needs_tls());
+        }
         let about = about(rules.cluster_info);
         let mut transcript = transcript(&hello, version, &self.me, &self.nonce, channel);
         transcript.add(&about);
@@ -599,6 +611,16 @@ impl Acceptor {
 
 fn about(cluster_info: ClusterInfo) -> About {
     About { release: Release::of_this_program(), cluster_info }
+}
+
+fn needs_tls() -> HandshakeFailed {
+    fail(Status::NotEncrypted, "this cluster encrypts its traffic (net.encrypt): connect through TLS".into())
+}
+
+/// The channel as both sides of this protocol version see it.
+fn as_seen_by(version: u16, channel: Channel) -> Channel {
+    let knows_local = version >= Feature::LocalWithoutTls.level().protocol();
+    if channel == Channel::Local && !knows_local { Channel::Plain } else { channel }
 }
 
 fn malformed(why: String) -> HandshakeFailed {
@@ -628,8 +650,10 @@ impl Transcript {
     fn parts(&self) -> Vec<&[u8]> {
         let mut parts = vec![&self.hello[..], &self.peer[..], &self.version[..], &self.nonce[..]];
         parts.extend(self.abouts.iter().map(|about| &about[..]));
-        if let Channel::Encrypted { certificate } = &self.channel {
-            parts.push(certificate);
+        match &self.channel {
+            Channel::Plain => {}
+            Channel::Local => parts.push(b"local"),
+            Channel::Encrypted { certificate } => parts.push(certificate),
         }
         parts
     }
@@ -643,7 +667,7 @@ fn transcript(
     channel: Channel,
 ) -> Transcript {
     Transcript {
-        channel,
+        channel: as_seen_by(version, channel),
         hello: encode!(hello),
         peer: encode!(acceptor),
         version: version.to_le_bytes(),
@@ -698,9 +722,35 @@ mod tests {
     }
 
     #[test]
+    fn a_local_caller_needs_no_tls_if_it_can_be_told_that_the_cluster_encrypts() {
+        let status_of_answer = |version, encrypts| {
+            let (key, rules) = (Credentials::for_test(7, 1), Rules { encrypts, ..Rules::default() });
+            let (mut caller, hello) = Initiator::up_to(version, key.clone(), "pcs1", Peer::Tool, [1; 32]);
+            let mut server = Acceptor::new(key, "pcs1", Peer::Mds { mds: MdsId(1), generation: 1 }, [2; 32]);
+            let Step::Send(challenge) = server.on_frame(&hello, Channel::Local, &rules)? else { panic!() };
+            // The last release takes a Unix socket for any other connection.
+            let seen = if version == VERSION { Channel::Local } else { Channel::Plain };
+            let Step::Send(proof) = caller.on_frame(&challenge, seen)? else { panic!() };
+            let Step::Finished { send, .. } = server.on_frame(&proof, Channel::Local, &rules)? else {
+                panic!()
+            };
+            Ok::<_, HandshakeFailed>(send.expect("a Welcome").head.status)
+        };
+        assert_eq!(status_of_answer(VERSION, false), Ok(Status::Ok));
+        assert_eq!(status_of_answer(VERSION, true), Ok(Status::NotEncrypted));
+        assert_eq!(status_of_answer(VERSION_OLDEST, false), Ok(Status::Ok));
+        assert_eq!(status_of_answer(VERSION_OLDEST, true), Err(needs_tls()));
+    }
+
+    #[test]
     fn somebody_in_the_middle_is_found_by_his_certificate() {
         let his = Channel::Encrypted { certificate: [5; 32] };
-        for seen in [[his, SEALED], [Channel::Plain, SEALED], [SEALED, Channel::Plain]] {
+        for seen in [
+            [his, SEALED],
+            [Channel::Plain, SEALED],
+            [SEALED, Channel::Plain],
+            [Channel::Plain, Channel::Local],
+        ] {
             let found = through(Credentials::for_test(7, 1), "pcs1", seen, &Rules::default()).unwrap_err();
             assert_eq!(found.status, Status::WrongPassword, "{seen:?}");
         }

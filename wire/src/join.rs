@@ -97,10 +97,7 @@ fn fail(status: Status, reason: impl Into<String>) -> HandshakeFailed {
 }
 
 fn certificate(channel: Channel) -> Result<[u8; 32], HandshakeFailed> {
-    match channel {
-        Channel::Encrypted { certificate } => Ok(certificate),
-        Channel::Plain => Err(fail(Status::NotEncrypted, "a node can join only through TLS")),
-    }
+    channel.certificate().ok_or_else(|| fail(Status::NotEncrypted, "a node can join only through TLS"))
 }
 
 /// Asks a metadata server for the salt; [`read_salt`] reads the reply.

@@ -67,11 +67,7 @@ pub struct RelayedFrom {
 
 impl RelayedFrom {
     pub fn new(follower: MdsId, addr: SocketAddr, channel: Channel) -> RelayedFrom {
-        let certificate = match channel {
-            Channel::Plain => None,
-            Channel::Encrypted { certificate } => Some(certificate),
-        };
-        RelayedFrom { follower, addr, certificate }
+        RelayedFrom { follower, addr, certificate: channel.certificate() }
     }
 
     /// The channel as the caller sees it, which its proofs cover.

@@ -723,6 +723,7 @@ pub enum MdsReply {
     Overview(Box<Overview>),
 
     Audit(Box<AuditPage>),
+    Tokens(Vec<TokenDetails>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

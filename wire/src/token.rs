@@ -1,4 +1,5 @@
-//! Tokens: secrets that admit a host as the password does ([`crate::join`]), with the rights that an administrator chose.
+//! Tokens: secrets that admit a host as the password does ([`crate::join`]), or open the HTTP API, with the rights that an
+//! administrator chose.
 //!
 //! The text is `pst1-`, 8 hexadecimal digits of the id, `-`, and 40 digits: 16 random bytes and the CRC-32 of id and
 //! secret, so that a mistyped token is told from a revoked one. The id is public. The metadata servers store only the

@@ -3,7 +3,7 @@
 
 use super::RETRY_EVERY;
 use shards::numbers::ByNumber;
-use shards::{Channel, ConnId, Io, Timestamp};
+use shards::{ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::Member;
@@ -180,7 +180,7 @@ impl Links {
             }
             Dialed::Failed(_) if link.is_open() => Some(LinkEvent::Reconnect),
             Dialed::Failed(failed)
-                if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain =>
+                if failed.status == Status::NotEncrypted && io.channel(conn).certificate().is_none() =>
             {
                 Some(LinkEvent::Dial)
             }
@@ -327,7 +327,7 @@ mod tests {
         for _ in ["hello", "proof"] {
             let Some(NetAsk::Send(_, sent)) = io.net.pop() else { panic!("nothing sent") };
             let sent = Frame::decode(sent).expect("a frame");
-            let answer = match thief.on_frame(&sent, Channel::Plain, &Rules::default()) {
+            let answer = match thief.on_frame(&sent, shards::Channel::Plain, &Rules::default()) {
                 Ok(Step::Send(frame) | Step::Finished { send: Some(frame), .. }) => frame,
                 other => panic!("{other:?}"),
             };

@@ -169,6 +169,9 @@ codes! {
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     CopyAbandoned "COPY_ABANDONED" Warning
         "repeat the 'volume import' or 'backup restore' to finish it, or repeat it with --discard to remove what it has left";
+    TokenUnrestricted "TOKEN_UNRESTRICTED" Warning
+        "give a panel a token of 'pstorage make-token --api', and new hosts one of 'make-token'; then run 'pstorage \
+         revoke-token ID --keep-nodes'";
     ClockSkew "CLOCK_SKEW" Warning
         "run a time service with several sources on these hosts; 'pstorage doctor' checks it";
     MixedVersions "MIXED_VERSIONS" Warning

@@ -101,6 +101,8 @@ pub struct Facts {
     /// Exports whose programs do not serve them, each with its file. Only the first ones have a path.
     pub unserved: Vec<(String, Export)>,
     pub fenced_hosts: Vec<String>,
+    /// The ids of the lasting tokens that both admit hosts and open the HTTP API.
+    pub unrestricted_tokens: Vec<String>,
     /// The path and the host of each disk that has crashed its daemon twice.
     pub quarantined: Vec<(String, String)>,
     /// Guests that can never use their disks again, and those that wait for them.

@@ -565,6 +565,12 @@ impl Rules<'_> {
         let unserved =
             facts.unserved.iter().map(|(path, by)| format!("{path} ({} on {})", by.program, by.host));
         self.raise_for(Code::DiskNotServed, "started, but not served: ", unserved.collect());
+        let tokens = facts.unrestricted_tokens.clone();
+        self.raise_for(
+            Code::TokenUnrestricted,
+            "these tokens both admit hosts and open the HTTP API: ",
+            tokens,
+        );
         self.raise_for(Code::HostFenced, "fenced: ", facts.fenced_hosts.clone());
         let quarantined = facts.quarantined.iter().map(|(path, host)| format!("{path} on {host}"));
         self.raise_for(

@@ -195,6 +195,7 @@ impl Master {
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master");
         cluster::quorum::complete_first_quorum(cx);
         cluster::nodes::complete_foundation(cx);
+        cluster::encryption::propose_default(cx.state.level(), cx);
         let message = format!("MDS#{} at {} became master", cx.me, cx.config.control.addr);
         cx.log_event("JRN", Severity::Info, message);
         self.dispatch_early(cx);

@@ -29,6 +29,8 @@ pub struct MdsConfig {
     pub credentials: Credentials,
     /// Keys and password of a new cluster; only its first servers have them.
     pub foundation: Option<Box<Foundation>>,
+    /// What `net.encrypt` becomes while nobody has set it. `None`: it stays unset, which is off.
+    pub first_encrypt: Option<bool>,
     /// Public keys of the licence issuers that this server accepts.
     pub license_makers: Vec<[u8; 32]>,
     /// A snapshot is taken after this many log entries, or earlier if the journal fills up.
@@ -57,6 +59,7 @@ impl MdsConfig {
             control_text: Arc::new(|control| shards::control::text(None, control)),
             credentials,
             foundation: None,
+            first_encrypt: None,
             license_makers: Vec::new(),
             snapshot_entries: 100_000,
             keep_entries: 10_000,

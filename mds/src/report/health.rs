@@ -18,6 +18,8 @@ use wire::{CsId, FileId, MdsId, NodeId};
 
 /// Until then, whoever has interrupted an import or a restore probably knows of it.
 const COPY_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
+/// A token that expires within this time is not worth replacing.
+const SHORT_TOKEN_MS: u64 = 86_400_000;
 
 impl Report<'_, '_> {
     /// `shows_paths`: the requester may learn names of files.
@@ -127,6 +129,9 @@ impl Report<'_, '_> {
             lost_guests: self.lost_guests(shows_paths),
             waiting_guests: self.waiting_guests(shows_paths),
             unserved: self.unserved(&services, shows_paths),
+            unrestricted_tokens: queries::tokens_without_purpose(cx.state, cx.wall_ms() + SHORT_TOKEN_MS)
+                .map(|id| id.to_string())
+                .collect(),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
             maintenance: maintenance.iter().map(|m| m.host.clone()).collect(),
             services_in_maintenance: maintenance

@@ -10,7 +10,7 @@ use super::times::Times;
 use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
-use crate::state::{Author, Command, Internal, Op, Refusal, State, config, may_be_recorded};
+use crate::state::{Author, Command, Internal, Op, Refusal, State, may_be_recorded};
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -63,7 +63,7 @@ impl Context<'_> {
     }
 
     pub fn encrypts(&self) -> bool {
-        self.state.cluster().config_number(config::ENCRYPT) != 0
+        crate::master::cluster::encryption::is_on(self.state, self.config)
     }
 
     /// Whether a metadata server has a vote, as far as this one knows.

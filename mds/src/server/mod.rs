@@ -39,7 +39,7 @@ use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
 use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 
-use crate::state::{Author, Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
+use crate::state::{Author, Command, Effect, Internal, Op, Outcome, RightsOp, State};
 use health::ClockOwner;
 use shards::mutant::{Mutant, on};
 use shards::service::REMOVED;
@@ -367,7 +367,7 @@ impl Server {
             self.consensus.is_leader(),
             io,
         );
-        let encrypts = self.state.cluster().config_number(config::ENCRYPT) != 0;
+        let encrypts = crate::master::cluster::encryption::is_on(&self.state, &self.config);
         let rules = Rules {
             encrypts,
             taken_out: self.state.cluster().nodes().taken_out(),

@@ -3,7 +3,7 @@
 use super::{Requester, Server};
 use crate::master::Request;
 use crate::raft::log::MAX_COMMAND_BYTES;
-use shards::{Channel, ConnId, Io};
+use shards::{ConnId, Io};
 use wire::cs_api::CsRequest;
 use wire::mds_api::{KeyStep, MdsRequest, RightsChange, RightsRequest};
 use wire::{CsId, Frame, Kind, ShardIndex, Status};
@@ -19,7 +19,10 @@ impl Server {
         }
         let is_secret = match &request {
             MdsRequest::Rights(request) => {
-                matches!(**request, RightsRequest::Change(RightsChange::MakeToken { .. }))
+                matches!(
+                    **request,
+                    RightsRequest::Change(RightsChange::MakeToken { .. } | RightsChange::IssueToken { .. })
+                )
             }
             // A backup holds the password's digest and the authority's key.
             MdsRequest::Backup { .. } => self.state.cluster().nodes().password().is_some(),
@@ -27,7 +30,7 @@ impl Server {
                 matches!(request, MdsRequest::SetPassword(_) | MdsRequest::ChangeKey(KeyStep::Begin(_)))
             }
         };
-        if is_secret && self.net.channel(conn, io) == Channel::Plain {
+        if is_secret && self.net.channel(conn, io).certificate().is_none() {
             let detail = "passwords and keys are changed through TLS only".to_string();
             self.with_context(io).1.refuse(
                 Requester { conn, head: frame.head },

@@ -555,7 +555,7 @@ impl Op {
             },
             R::Rights(request) => match *request {
                 RightsRequest::Change(change) => (nobody, Op::Rights(Box::new(RightsOp::Change(change)))),
-                RightsRequest::Own | RightsRequest::List => return None,
+                RightsRequest::Own | RightsRequest::List | RightsRequest::Tokens => return None,
             },
             R::Properties(request) => {
                 let wire::property::PropertyRequest::Set { file, name, value, recursive } = *request else {

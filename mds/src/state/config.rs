@@ -254,7 +254,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 1,
         unit: "1 = on, 0 = off",
-        meaning: "All connections of the cluster use TLS 1.3, and unencrypted ones are refused.",
+        meaning: "Connections between hosts use TLS 1.3, and unencrypted ones are refused. A new cluster has it set to on.",
     },
     Key {
         name: METRICS_PORT,

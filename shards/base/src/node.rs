@@ -58,8 +58,20 @@ pub const MARKER_FIRST_BYTE: u8 = 0;
 pub enum Channel {
     #[default]
     Plain,
+    /// Without TLS, through a Unix socket or shared memory: the frames never leave the host.
+    Local,
     /// SHA-256 of the accepting side's certificate. Both ends see the same one unless there is a man in the middle.
     Encrypted { certificate: [u8; 32] },
+}
+
+impl Channel {
+    /// `None` without TLS.
+    pub fn certificate(self) -> Option<[u8; 32]> {
+        match self {
+            Channel::Plain | Channel::Local => None,
+            Channel::Encrypted { certificate } => Some(certificate),
+        }
+    }
 }
 
 /// What a TCP connection has sent since it began. The counts of segments wrap around.
@@ -235,9 +247,13 @@ pub trait Io {
     fn trust(&mut self, conn: ConnId) {
         let _ = conn; // By default there is no such limit.
     }
-    /// Whether to encrypt connections that this node makes from now on (`shards::tls`). Existing ones do not change,
-    /// and for accepted ones the other side decides.
+    /// Whether to encrypt connections that this node makes to other hosts from now on (`shards::tls`). Existing ones do
+    /// not change, and for accepted ones the other side decides.
     fn encrypt(&mut self, on: bool);
+    /// From now on [`Io::encrypt`] also applies to this server, although it may be on this host.
+    fn encrypt_within_host(&mut self, to: SocketAddr) {
+        let _ = to; // By default no connection is local.
+    }
     /// How a connection carries its frames. Known once the first frame has arrived.
     fn channel(&self, conn: ConnId) -> Channel;
 

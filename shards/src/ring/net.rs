@@ -176,7 +176,11 @@ impl Connection {
     }
 
     pub fn channel(&self) -> Channel {
-        self.tls.as_ref().and_then(|tls| tls.channel()).unwrap_or_default()
+        match &self.tls {
+            Some(tls) => tls.channel().unwrap_or_default(),
+            None if self.is_local => Channel::Local,
+            None => Channel::Plain,
+        }
     }
 
     pub fn close_descriptor(&self) {
@@ -278,7 +282,8 @@ impl World {
     }
 
     pub fn start_connecting(&mut self, to: SocketAddr) -> ConnId {
-        let local = local::connect(to, !self.encrypts);
+        let encrypts_locally = self.encrypts && self.encrypted_within_host.contains(&to);
+        let local = local::connect(to, !encrypts_locally);
         let fd = match local.map_or_else(|| socket(to).inspect(|fd| tune(*fd)), |(fd, _)| Ok(fd)) {
             Ok(fd) => fd,
             Err(error) => {
@@ -289,7 +294,7 @@ impl World {
             }
         };
         let mut connection = Connection::new(fd, false, local.is_some());
-        if self.encrypts {
+        if encrypts_locally || self.encrypts && local.is_none() {
             let mut handshake = Vec::new();
             let tls = Tls::caller().and_then(|mut tls| {
                 tls.receive(&mut [], &mut handshake, |_| Ok(()))?;

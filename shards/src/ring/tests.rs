@@ -227,11 +227,19 @@ fn frames_of_all_sizes_come_back_encrypted() {
 /// One node connects to another, encrypted or not: both see the same channel, and everything arrives.
 #[test]
 fn nodes_call_each_other_encrypted_when_told_to() {
-    for encrypts in [false, true] {
+    // A server on 0.0.0.0 has no Unix socket beside 127.0.0.1, so it is reached as another host is.
+    let (near, far) = ([127, 0, 0, 1], [0, 0, 0, 0]);
+    for (ip, encrypts, also_within_host, without_tls) in [
+        (near, false, true, Some(Channel::Local)),
+        (near, true, false, Some(Channel::Local)),
+        (near, true, true, None),
+        (far, false, false, Some(Channel::Plain)),
+        (far, true, false, None),
+    ] {
         let (sender, address) = mpsc::channel();
         let (channel_there, seen_there) = mpsc::channel();
         let server = start("sealed-echo", move |event, io| match event {
-            Event::Start => sender.send(io.listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap(),
+            Event::Start => sender.send(io.listen((ip, 0).into()).unwrap()).unwrap(),
             Event::Frame { conn, frame } => {
                 channel_there.send(io.channel(conn)).unwrap();
                 io.send(conn, frame);
@@ -239,7 +247,7 @@ fn nodes_call_each_other_encrypted_when_told_to() {
             Event::Shutdown => io.stop(Ok(())),
             _ => {}
         });
-        let addr = address.recv().unwrap();
+        let addr = SocketAddr::from((near, address.recv().unwrap().port()));
         let (channel_here, seen_here) = mpsc::channel();
         let (mut call, mut came, mut stands) = (None, 0, false);
         const FRAMES: u64 = 40;
@@ -247,6 +255,9 @@ fn nodes_call_each_other_encrypted_when_told_to() {
         let client = start("sealed-call", move |event, io| match event {
             Event::Start => {
                 io.encrypt(encrypts);
+                if also_within_host {
+                    io.encrypt_within_host(addr);
+                }
                 let conn = io.connect(addr);
                 call = Some(conn);
                 // Sent before the connection is established, and more than fits into one send.
@@ -270,7 +281,7 @@ fn nodes_call_each_other_encrypted_when_told_to() {
         });
         client.join().unwrap();
         let here = seen_here.recv_timeout(WAIT).unwrap();
-        assert_eq!(here != Channel::Plain, encrypts);
+        assert_eq!(here.certificate().is_none().then_some(here), without_tls);
         assert!(seen_there.try_iter().all(|there| there == here));
         server.shutdown();
         server.join().unwrap();

@@ -150,6 +150,8 @@ pub(super) struct World {
     pub traffic: Arc<Traffic>,
     /// Encrypt connections that this node opens from now on.
     pub encrypts: bool,
+    /// The servers that get TLS even through a Unix socket.
+    pub encrypted_within_host: std::collections::BTreeSet<SocketAddr>,
     /// Connections with queued frames and no send in flight.
     pub wants_send: Vec<ConnId>,
     /// Connections that are being closed, with the time of the request.
@@ -199,6 +201,7 @@ impl World {
             lender: Lender::new(),
             traffic: Traffic::for_new_loop(),
             encrypts: false,
+            encrypted_within_host: Default::default(),
             wants_send: Vec::new(),
             closing: VecDeque::new(),
             deaf: Vec::new(),
@@ -425,6 +428,10 @@ impl Io for World {
 
     fn encrypt(&mut self, on: bool) {
         self.encrypts = on;
+    }
+
+    fn encrypt_within_host(&mut self, to: SocketAddr) {
+        self.encrypted_within_host.insert(to);
     }
 
     fn channel(&self, conn: ConnId) -> Channel {

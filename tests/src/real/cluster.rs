@@ -39,11 +39,13 @@ pub struct Shape {
     pub small_disk: bool,
     /// How long requests of the mounts wait through failures (`-o timeout`).
     pub timeout_s: u64,
+    /// It is made with the default of `net.encrypt`, and not with `--no-encrypt`.
+    pub encrypts: bool,
 }
 
 impl Default for Shape {
     fn default() -> Shape {
-        Shape { mds: 3, cs: 4, clients: 2, small_disk: false, timeout_s: 60 }
+        Shape { mds: 3, cs: 4, clients: 2, small_disk: false, timeout_s: 60, encrypts: true }
     }
 }
 
@@ -87,7 +89,9 @@ impl Cluster {
         let first = self.host("mds1");
         let (ip, dir) = (first.ip.to_string(), first.path("mds"));
         let file = password.to_str().expect("a path of plain characters");
-        self.command("mds1", &["make-mds", "-I", "-a", &ip, "-r", &dir, "--password-file", file]).ok();
+        let mut make = vec!["make-mds", "-I", "-a", &ip, "-r", &dir, "--password-file", file];
+        make.extend((!self.shape.encrypts).then_some("--no-encrypt"));
+        self.command("mds1", &make).ok();
         shrink_journal(&dir);
         self.start("mds1");
         // Each one joins as soon as the one before has been started.

@@ -164,7 +164,7 @@ fn a_search_follows_renames() {
     let c = cluster("audit-renames", "1");
     let api = Api::start(&c, &[]);
     admin(&c, "volume create /old/a.raw 1M --parents");
-    let token = admin(&c, "make-token --role client --path /old").trim().to_string();
+    let token = admin(&c, "make-token --api --role client --path /old").trim().to_string();
     admin(&c, "clone /old/a.raw /old/gone.raw");
     admin(&c, "volume delete /old/gone.raw");
     admin(&c, "volume create /customers/other.raw 1M --parents");
@@ -307,7 +307,7 @@ fn a_tenant_sees_only_its_own_and_its_flood_displaces_nothing_else() {
     admin(&c, "volume create /secret/template.raw 1M --parents");
     let [one, two] = ["one", "two"].map(|name| {
         fs::create_dir(c.mnt(name)).unwrap();
-        admin(&c, &format!("make-token --role client --path /{name}")).trim().to_string()
+        admin(&c, &format!("make-token --api --role client --path /{name}")).trim().to_string()
     });
     admin(&c, "clone /secret/template.raw /one/given.raw");
     let call = |token: &str, line: &str| {

@@ -96,7 +96,7 @@ fn all_reports_have_the_exact_space_through_snapshots_clones_and_a_kill() {
     assert!(c.admin(&["snapshot", "list", "/vms"]).ends_with("Only snapshots keep 64.0KB.\n"));
 
     let api = Api::start(&c, &[]);
-    let token = c.admin(&["make-token", "--role", "client"]);
+    let token = c.admin(&["make-token", "--api", "--role", "client"]);
     let get = |route: &str| api.call(token.trim(), &format!("GET {route}")).1;
     assert_eq!(space_in(&get("/volumes?path=/vms")["volumes"][0]), space(last));
     assert_eq!(space_in(&get("/usage?path=/vms")), space([2 * 2624, 128, 64]));

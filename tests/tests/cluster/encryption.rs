@@ -1,4 +1,4 @@
-//! A cluster switches to TLS while it works: what is readable on the wire before and after, and that users notice
+//! A cluster uses TLS from the start, or switches to it while it works: what is readable on the wire before and after, and that users notice
 //! nothing else.
 
 use pstorage_tests::processes::wait_until;
@@ -19,8 +19,32 @@ fn write_and_read(c: &Cluster, name: &str, mark: &str) {
 }
 
 #[test]
+fn nothing_is_readable_on_the_wire_of_a_new_cluster() {
+    let c = Cluster::new("tls-new", Shape { mds: 2, cs: 3, ..Shape::default() });
+    let (name, mark) = ("a-name-by-default", "what is written by default. ");
+    for bytes in [FRAME, name.as_bytes(), mark.as_bytes()] {
+        c.switch.watch_for(bytes);
+    }
+    write_and_read(&c, name, mark);
+    c.check();
+    assert!(c.switch.seen(FRAME) > 0, "the first frame of a command is plain, and this test would see it");
+    assert_eq!([name, mark].map(|text| c.switch.seen(text.as_bytes())), [0, 0]);
+}
+
+#[test]
+fn a_cluster_that_encrypts_keeps_its_shared_memory() {
+    let c = crate::common::Cluster::new("tls-local");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "256M"]);
+    assert_eq!(c.json(&["get-config"])["net.encrypt"], "1");
+    crate::common::write_synced(&c.mnt("file"), &crate::common::pattern(1, 64));
+    let mount = crate::common::serving_pid(&c.dir.0.join("mnt"));
+    let maps = std::fs::read_to_string(format!("/proc/{mount}/maps")).expect("it runs");
+    assert!(maps.contains("pstorage-frames"), "the mount shares no memory with a server");
+}
+
+#[test]
 fn nothing_is_readable_on_the_wire_once_the_cluster_encrypts() {
-    let c = Cluster::new("tls", Shape::default());
+    let c = Cluster::new("tls", Shape { encrypts: false, ..Shape::default() });
     let load = Load::start(vec![c.mnt(1), c.mnt(2)], 7);
     assert!(load.progresses(300, SOON), "the load does not begin{}", c.logs());
     let (plain_name, plain_mark) = ("a-name-before", "what is written in the open. ");

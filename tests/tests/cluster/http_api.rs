@@ -1,7 +1,7 @@
 //! The HTTP API of a real cluster, as a panel uses it. tests/api.sh runs schemathesis against it.
 
 use crate::common::{
-    Cluster, Running, free_ports, pattern, programs, read, run_command, wait_until, write_synced,
+    Cluster, Running, free_ports, pattern, programs, read, run, run_command, wait_until, write_synced,
 };
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -78,7 +78,7 @@ impl Api {
 }
 
 fn token(c: &Cluster, granted: &str) -> String {
-    c.admin(&[&["make-token"], &granted.split(' ').collect::<Vec<_>>()[..]].concat()).trim().into()
+    c.admin(&[&["make-token", "--api"], &granted.split(' ').collect::<Vec<_>>()[..]].concat()).trim().into()
 }
 
 fn cluster(name: &str, mds: &str) -> Cluster {
@@ -506,4 +506,17 @@ fn the_api_keeps_no_memory_for_the_volumes_that_it_has_created() {
     };
     let [early, late] = [0..200, 200..600].map(anonymous_kib_after);
     assert!(late < early + 400, "{early} KiB, and {late} KiB after 400 further volumes");
+}
+
+#[test]
+fn a_token_opens_the_api_or_admits_hosts_but_not_both() {
+    let c = cluster("api-purpose", "1");
+    let (api, of_panel) = (Api::start(&c, &[]), token(&c, "--role client"));
+    let of_hosts = c.admin(&["make-token", "--role", "client"]).trim().to_string();
+    assert_eq!([&of_panel, &of_hosts].map(|token| api.call(token, "GET /token").0), [200, 401]);
+    let (etc, mds) = (c.dir.path("panel"), c.json(&["stat"])["mds"][0]["addr"].as_str().unwrap().to_string());
+    let join =
+        |token| run("pstorage", &["-c", "local", "--etc", &etc, "auth-node", "-b", &mds, "--token", token]);
+    join(&of_panel).refused(&["is for the HTTP API", "Nothing was stored"]);
+    join(&of_hosts).ok();
 }

@@ -239,7 +239,7 @@ fn make_disk(image: &str, dir: &str) {
     run_command(Command::new("/sbin/mkfs.ext4").args(["-q", "-T", "largefile", "-E", eagerly, image])).ok();
     let disk = Mounted::new(image, dir);
     let (addr, mds, cs) = (format!("127.0.0.1:{}", free_ports()), format!("{dir}/mds"), format!("{dir}/cs"));
-    disk.admin(&["make-mds", "-I", "-a", &addr, "-r", &mds]).ok();
+    disk.admin(&["make-mds", "-I", "--open", "--no-encrypt", "-a", &addr, "-r", &mds]).ok();
     shrink_journal(&mds);
     let _mds = disk.start("pstorage-mdsd", "mds", &["--no-mdns"]);
     disk.admin(&["make-cs", "-r", &cs, "--shards", "1", "--capacity", "512M", "--journal-size", "4M"]).ok();

@@ -316,7 +316,19 @@ impl LargeReads {
 fn large_reads_wait_in_pipes_and_are_right_after_a_client_has_gone() {
     let c = Cluster::new("nbd-splice");
     // With more replicas, the second answers of hedged reads can use up the pipes that the lane grants.
-    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "1G"]);
+    c.up_with(&[
+        "--no-encrypt",
+        "--mds",
+        "1",
+        "--cs",
+        "1",
+        "--shards",
+        "1",
+        "--replicas",
+        "1",
+        "--capacity",
+        "1G",
+    ]);
     for local_sockets in ["on", "off"] {
         let export = LargeReads::serve(&c, local_sockets);
         let idle_ends = pipe_ends(&export.served);
@@ -336,7 +348,19 @@ fn large_reads_wait_in_pipes_and_are_right_after_a_client_has_gone() {
 #[test]
 fn large_reads_are_right_when_a_chunk_server_is_killed() {
     let c = Cluster::new("nbd-splice-kill");
-    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--replicas", "3:2", "--capacity", "1G"]);
+    c.up_with(&[
+        "--no-encrypt",
+        "--mds",
+        "1",
+        "--cs",
+        "3",
+        "--shards",
+        "1",
+        "--replicas",
+        "3:2",
+        "--capacity",
+        "1G",
+    ]);
     let exports = ["on", "off"].map(|local_sockets| LargeReads::serve(&c, local_sockets));
     let mut clients = exports.each_ref().map(LargeReads::connect);
     clients.iter_mut().for_each(LargeReads::ask);

@@ -44,7 +44,7 @@ fn takes_out(c: &Cluster, node: u64) {
 
 #[test]
 fn nodes_come_and_go_while_the_cluster_works() {
-    let c = Cluster::new("nodes", Shape::default());
+    let c = Cluster::new("nodes", Shape { encrypts: false, ..Shape::default() });
     let load = Load::start(vec![c.mnt(2)], 7);
     assert!(load.progresses(200, SOON), "the load does not begin{}", c.logs());
     // Every host has its own number, and the nodes of servers and mounts are connected.

@@ -105,8 +105,9 @@ struct Shard(BlockingConn);
 
 impl Shard {
     fn of(map: &ChunkMap, key: &Credentials) -> Shard {
-        let mut shard =
-            Shard(BlockingConn::connect(map.grant.primary().unwrap().addr, wire::framing, SOON).unwrap());
+        let mut shard = Shard(
+            BlockingConn::connect_encrypted(map.grant.primary().unwrap().addr, wire::framing, SOON).unwrap(),
+        );
         let (mut greeting, mut frame) = Initiator::new(key.clone(), "bare", Peer::Tool, [1; 32]);
         loop {
             let answer = shard.ask(&frame).expect("an answer");
@@ -302,7 +303,7 @@ fn roles_are_given_by_tokens_changed_by_the_administrator_and_kept_by_new_keys()
     run_command(shell.args([&token, &site.path("reader", "etc"), &site.bare.port.to_string()])).ok();
     let listed = site.on("", &["list-tokens"]).ok().to_string();
     assert!(listed.contains(&token[5..13]) && !listed.contains(&token[14..30]), "{listed}");
-    site.on("", &["revoke-token", &token[5..13]]).ok();
+    site.on("", &["revoke-token", &token[5..13], "--keep-nodes"]).ok();
     site.auth("late", &["--token", &token]).refused(&["was revoked", "Nothing was stored"]);
 
     let reader = site.mount("reader");
@@ -348,10 +349,74 @@ fn roles_are_given_by_tokens_changed_by_the_administrator_and_kept_by_new_keys()
 }
 
 #[test]
+fn a_token_has_its_uses_and_takes_its_nodes_with_it_except_servers() {
+    let site = Site::new("rights-revoke");
+    let state_of = |token: &str| {
+        let listed = site.on("", &["list-tokens"]).ok().to_string();
+        listed.lines().find(|line| line.contains(&token[5..13])).map(|line| line.contains("revoked"))
+    };
+    let once = site.token(&["--role", "client"]);
+    site.auth("kept", &["--token", &once]).ok();
+    site.auth("second", &["--token", &once]).refused(&["has admitted all"]);
+    site.on("", &["revoke-token", &once, "--keep-nodes"]).ok();
+    site.on("kept", &["show-role"]).ok();
+    assert_eq!(state_of(&once), Some(true));
+
+    let token = site.token(&["--role", "cs,client", "--uses", "4"]);
+    for host in ["a", "b", "server"] {
+        site.auth(host, &["--token", &token]).ok();
+    }
+    let dir = site.path("server", "cs");
+    site.on("server", &["make-cs", "-r", &dir, "--shards", "1", "--capacity", "256M", "-s", "4M"]).ok();
+    // This revokes the token too, which must still lead to its other nodes.
+    site.on("", &["deauth-node", &site.node("a")]).ok();
+    site.auth("late", &["--token", &token]).refused(&["was revoked"]);
+    let stays = format!("run servers or this command: {}.", site.node("server"));
+    site.on("", &["revoke-token", &token]).refused(&[&stays]);
+    site.on("b", &["show-role"]).refused(&["revoked"]);
+    site.on("server", &["show-role"]).ok();
+
+    site.on("", &["revoke-token", &once]).ok();
+    site.on("kept", &["show-role"]).refused(&["revoked"]);
+    assert_eq!(state_of(&once), None);
+}
+
+#[test]
+fn a_cluster_that_is_made_without_a_password_admits_only_by_tokens_and_encrypts() {
+    let bare = Bare { dir: Dir::new("rights-closed"), port: free_ports(), mds: None };
+    let (addr, mds) = (format!("127.0.0.1:{}", bare.port), bare.dir.path("mds"));
+    bare.admin(&["make-mds", "-I", "-a", &addr, "-r", &mds]).ok();
+    shrink_journal(&mds);
+    let site = Site { running: Vec::new(), bare: bare.start() };
+    let settings = site.path("other", "etc/clusters/bare");
+    fs::create_dir_all(&settings).unwrap();
+    fs::write(format!("{settings}/bs.list"), &addr).unwrap();
+    site.on("other", &["stat"]).refused(&["auth-node"]);
+    site.join("other", &["--role", "admin"]);
+    assert!(site.on("other", &["get-event"]).ok().contains("net.encrypt was set to on"));
+}
+
+#[test]
+fn a_chunk_server_does_not_start_without_its_key() {
+    let bare = Bare::new("rights-keyless").start();
+    drop(bare.start_cs());
+    fs::remove_file(bare.dir.path("etc/clusters/bare/auth_digest.key")).unwrap();
+    bare.daemon("pstorage-csd", "cs").refused(&["has no key", "auth-node"]);
+}
+
+#[test]
 fn a_subdirectory_is_mounted_in_a_cluster_without_a_password() {
     let bare = Bare { dir: Dir::new("rights-subdirectory"), port: free_ports(), mds: None };
-    bare.admin(&["make-mds", "-I", "-a", &format!("127.0.0.1:{}", bare.port), "-r", &bare.dir.path("mds")])
-        .ok();
+    bare.admin(&[
+        "make-mds",
+        "-I",
+        "--open",
+        "-a",
+        &format!("127.0.0.1:{}", bare.port),
+        "-r",
+        &bare.dir.path("mds"),
+    ])
+    .ok();
     shrink_journal(&bare.dir.path("mds"));
     let bare = bare.start();
     let mut site = Site { running: vec![bare.start_cs()], bare };

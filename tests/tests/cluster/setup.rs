@@ -136,7 +136,7 @@ fn hosts_join_at_the_same_time_and_each_command_can_be_repeated() {
     site.on(1, "touch /tmp/fail; pstorage init c1").refused(&["it is told to fail", "Repeat the command"]);
     // As if it had been killed before it stored its key.
     site.on(1, "rm /tmp/fail /etc/pstorage/clusters/c1/*").ok();
-    let token = site.json(1, "init c1")["token"].as_str().unwrap().to_string();
+    let token = site.json(1, "init c1 --uses 4")["token"].as_str().unwrap().to_string();
 
     site.on(2, &format!("pstorage join {}", &token[..token.len() - 2])).refused(&["incomplete or mistyped"]);
     let revoked = "t=$(pstorage -c c1 make-token --role admin --join); pstorage -c c1 revoke-token $t >/dev/null; echo $t";
@@ -159,7 +159,13 @@ fn hosts_join_at_the_same_time_and_each_command_can_be_repeated() {
     assert_eq!(voters(), [true; 3]);
 
     // As if join had been killed when the cluster had heard of the server, but the host had not made it.
-    site.json(5, &format!("join {token} --no-mount"));
+    let node = site.json(5, &format!("join {token} --no-mount"))["node"].clone();
+    let nodes = site.json(1, "-c c1 list-nodes");
+    let with_role = |role: &str| nodes.as_array().unwrap().iter().filter(|node| node["role"] == role).count();
+    assert_eq!(["admin", "cs,client"].map(with_role), [3, 2], "{nodes:#}");
+    site.on(5, &format!("pstorage --etc /tmp/sixth join {token}"))
+        .refused(&["has admitted all", "For a new token"]);
+    site.on(1, &format!("pstorage -c c1 set-role {node} --role admin")).ok();
     site.on(5, "pstorage -c c1 add-mds -a 10.30.100.105 -r /pstorage/c1-mds; rm -r /pstorage/c1-mds").ok();
     assert!(site.on(5, &format!("pstorage join {revoked} --mds")).ok().contains("add one more"));
     assert_eq!(voters(), [true; 4]);

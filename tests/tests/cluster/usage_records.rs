@@ -95,8 +95,8 @@ fn the_route_pages_the_records_and_shows_a_tenant_only_its_own() {
     };
     wait_until("idle volumes have records", TIMEOUT, || paths(&records(&c, "/")).len() == 5);
     let api = Api::start(&c, &[]);
-    let panel = c.admin(&["make-token", "--role", "client", "--read-only"]);
-    let tenant = c.admin(&["make-token", "--role", "client", "--path", "/acme"]);
+    let panel = c.admin(&["make-token", "--api", "--role", "client", "--read-only"]);
+    let tenant = c.admin(&["make-token", "--api", "--role", "client", "--path", "/acme"]);
     let get = |token: &str, query: &str| api.call(token.trim(), &format!("GET /usage-records?{query}"));
     let paged = |token: &str, path: &str| {
         let mut all = Vec::new();

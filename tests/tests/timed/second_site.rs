@@ -28,7 +28,7 @@ impl Site {
         let mut site = Site { host: Host::new(dir.0.join(name), switch), name, pids: Vec::new() };
         let (ip, etc) = (site.host.ip.to_string(), site.host.etc());
         let [mds, cs, mnt, log] = ["mds", "cs", "mnt", "mount.log"].map(|name| site.host.path(name));
-        site.admin(&["make-mds", "-I", "-a", &ip, "-r", &mds]).ok();
+        site.admin(&["make-mds", "-I", "--open", "-a", &ip, "-r", &mds]).ok();
         shrink_journal(&mds);
         site.pids.push(site.host.start("pstorage-mdsd", &["-r", &mds, "--etc", &etc]));
         wait_until("a master", TIMEOUT, || site.admin(&["set-attr", "/", "chunk-size=1M"]).code == 0);

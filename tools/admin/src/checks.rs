@@ -49,7 +49,7 @@ pub fn password(stat: &ClusterStat, credentials: &Credentials) -> Finding {
             "authentication",
             "",
             found,
-            "a password can only be set when a cluster is created (make-mds -I -p)",
+            "a cluster gets its key only when it is created (init, or make-mds -I without --open)",
         );
     }
     Finding::ok(

@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use wire::ask::{self, Request};
 use wire::auth::{Credentials, Member};
@@ -115,6 +116,8 @@ pub struct MdsLink {
     answer: Duration,
     timeout: Duration,
     seals: bool,
+    /// A server has demanded TLS. Others may not know of the setting yet, and would accept a plain connection.
+    encrypts: AtomicBool,
     /// The [`MdsRequest::UseToken`] with which every connection to a master begins.
     token: Option<MdsRequest>,
     /// The directory of settings whose mds.list this link keeps current.
@@ -139,6 +142,7 @@ impl MdsLink {
             answer: ANSWER,
             timeout: TIMEOUT,
             seals: false,
+            encrypts: AtomicBool::new(false),
             token: None,
             etc: None,
             caller: None,
@@ -180,6 +184,7 @@ impl MdsLink {
         let link = MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out);
         MdsLink {
             token: self.token.clone(),
+            encrypts: self.encrypts.load(Ordering::Relaxed).into(),
             etc: self.etc.clone(),
             relay: self.relay,
             caller: self.caller.clone(),
@@ -285,10 +290,12 @@ impl MdsLink {
 
     /// Encrypted if this link sends secrets there, or if the cluster requires it.
     fn connect_directly(&self, to: SocketAddr, server: Server) -> Result<Reached, ConnectError> {
-        if !self.seals || server == Server::Any {
+        if !self.encrypts.load(Ordering::Relaxed) && (!self.seals || server == Server::Any) {
             let plain = BlockingConn::connect(to, wire::framing, CONNECT).map_err(ConnectError::Io)?;
             match self.authenticate(plain, server) {
-                Err(ConnectError::Refused { status: Status::NotEncrypted, .. }) => {}
+                Err(ConnectError::Refused { status: Status::NotEncrypted, .. }) => {
+                    self.encrypts.store(true, Ordering::Relaxed)
+                }
                 outcome => return outcome,
             }
         }

@@ -63,6 +63,12 @@ pub fn new_digest(password: &str) -> Outcome<PasswordDigest> {
     PasswordDigest::new(password, PasswordSalt::with_salt(shards::host::random_bytes()))
 }
 
+/// The digest of a random password that nobody knows, so that only tokens admit hosts.
+pub fn unknown_password() -> Outcome<PasswordDigest> {
+    let salt = PasswordSalt::for_random_password(shards::host::random_bytes());
+    PasswordDigest::new(&shards::host::random_hex::<32>(), salt)
+}
+
 /// The initial state of a new cluster with this password, and the credentials of its first node.
 pub fn found(
     cluster: &str,

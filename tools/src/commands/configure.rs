@@ -424,6 +424,7 @@ mod tests {
             journal_bytes: 4 << 20,
             journal_tag: journal_tag.map(String::from),
             map_cache_bytes: None,
+            needs_key: false,
             cache: Some(CacheControl { dir: "/nowhere".into(), bytes: 4 << 20, id: [7; 16] }),
         }
     }

@@ -28,7 +28,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use volumed::control;
 use wire::ask;
-use wire::auth::{PasswordDigest, PasswordSalt};
 use wire::mds_api::CsStatus;
 use wire::{MdsId, ROOT};
 
@@ -69,6 +68,8 @@ pub struct Shape {
     /// Mount with '-o writeback': faster buffered writes and new files, which sync(1) does not make durable.
     #[arg(long)]
     pub writeback: bool,
+    #[command(flatten)]
+    pub encryption: super::make_mds::Encryption,
 }
 
 const MDS: u32 = 3;
@@ -384,7 +385,7 @@ fn make_cluster(c: &Cluster, shape: &Shape) -> Outcome {
     let cs = shape.cs.unwrap_or(CS);
     shape.replicas_for(cs)?;
     check_shape_fits(c, shape, cs)?;
-    make_parts(c, shape.mds.unwrap_or(MDS)).inspect_err(|_| {
+    make_parts(c, shape).inspect_err(|_| {
         let servers = (1..=15).map(|n| format!("mds{n}"));
         for part in PARTS.map(String::from).into_iter().chain(servers) {
             let _ = fs::remove_dir_all(c.dir.join(part)); // The directory was empty before.
@@ -401,17 +402,15 @@ fn check_shape_fits(c: &Cluster, shape: &Shape, cs: u32) -> Outcome {
 }
 
 /// Keys and the directories of the metadata servers.
-fn make_parts(c: &Cluster, mds: u32) -> Outcome {
+fn make_parts(c: &Cluster, shape: &Shape) -> Outcome {
     for sub in PARTS {
         fs::create_dir_all(c.dir.join(sub)).map_err(shards::text::at(&c.path(sub)))?;
     }
-    let password = random_hex::<16>();
-    let salt = PasswordSalt::for_random_password(shards::host::random_bytes());
-    let (foundation, credentials) = super::auth::found(CLUSTER, PasswordDigest::new(&password, salt)?, None);
+    let (foundation, credentials) = super::auth::found(CLUSTER, super::auth::unknown_password()?, None);
     super::auth::store_key(&c.context, &credentials)?;
     let mut taken = Vec::new();
     let mut peers = Vec::new();
-    for n in 1..=mds {
+    for n in 1..=shape.mds.unwrap_or(MDS) {
         peers.push(MdsPeer::at(MdsId(n.into()), free_pair(&mut taken)?)?);
     }
     let cluster_info = wire::ClusterInfo::of_new_cluster(shards::host::random_bytes());
@@ -419,7 +418,7 @@ fn make_parts(c: &Cluster, mds: u32) -> Outcome {
         let dir = c.dir.join(format!("mds{}", peer.id));
         let mut control = MdsControl::first_quorum(CLUSTER, random_hex::<16>(), peer.id, &peers)
             .with_cluster_info(cluster_info);
-        control.journal_bytes = MDS_JOURNAL_BYTES;
+        (control.journal_bytes, control.plain) = (MDS_JOURNAL_BYTES, shape.encryption.no_encrypt);
         mds::control::create(&dir, &control, Some(&foundation))?;
         services::register(&c.context, &dir)?;
     }

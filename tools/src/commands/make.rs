@@ -249,6 +249,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         journal_bytes,
         cache,
         map_cache_bytes: new.map_cache_bytes,
+        needs_key: link.node().is_some() && link.cluster_info().level.has(wire::level::Feature::KeyRequired),
     };
     engine::capacity::raise(&mut control, capacity_bytes, file_limit);
     let made = make_cache_files(&control)

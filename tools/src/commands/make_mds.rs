@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 use wire::MdsId;
 use wire::ask;
 use wire::auth::Authority;
+use wire::level::Feature;
+use wire::mds_api::Setting;
 
 /// How long to look for another cluster of the same name: long enough for DNS and multicast DNS that work.
 const SEARCH_WITHIN: Duration = Duration::from_secs(1);
@@ -32,17 +34,41 @@ pub fn parse_own_addr(text: &str) -> Outcome<SocketAddr> {
     shards::input::own_address(text, mds::control::DEFAULT_PORT)
 }
 
+#[derive(clap::Args, Clone, Copy)]
+pub struct Encryption {
+    /// Create the cluster with net.encrypt=off: only for a network that nobody else can read or reach.
+    #[arg(long)]
+    pub no_encrypt: bool,
+}
+
+/// Who may join a new cluster.
+pub enum Admission {
+    /// The holders of tokens, and of the password if there is one. Certificates are signed by the authority, or a new one.
+    Closed {
+        password: Option<String>,
+        authority: Option<Authority>,
+    },
+    Open,
+}
+
 /// Makes the first metadata server, and with it the cluster.
 pub fn make_first_mds(
     context: &Context,
     addr: SocketAddr,
     dir: &Path,
-    password: Option<&str>,
-    authority: Option<Authority>,
+    admission: Admission,
+    encryption: Encryption,
     is_witness: bool,
 ) -> Outcome {
     check_first_mds(context, addr, dir)?;
-    create_first_mds(context, addr, dir, password, authority, is_witness)?;
+    let has_only_tokens = matches!(admission, Admission::Closed { password: None, .. });
+    create_first_mds(context, addr, dir, admission, encryption, is_witness)?;
+    if has_only_tokens && !addr.ip().is_loopback() {
+        eprintln!(
+            "pstorage: only this host has a key of the cluster. Once the server runs, admit others with 'make-token' and \
+             'auth-node --token', or set a password with 'passwd'"
+        );
+    }
     tell_made(context, "mds", 1, dir)
 }
 
@@ -60,17 +86,23 @@ pub(super) fn create_first_mds(
     context: &Context,
     addr: SocketAddr,
     dir: &Path,
-    password: Option<&str>,
-    authority: Option<Authority>,
+    admission: Admission,
+    encryption: Encryption,
     is_witness: bool,
 ) -> Outcome {
     let cluster = context.cluster()?;
     let peer = MdsPeer::at(MdsId(1), addr)?;
     let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer])
         .with_cluster_info(wire::ClusterInfo::of_new_cluster(shards::host::random_bytes()));
-    let control = MdsControl { witness: is_witness, ..control };
-    let found = |password| super::auth::found(cluster, password, authority);
-    let founding = password.map(super::auth::new_digest).transpose()?.map(found);
+    let control = MdsControl { witness: is_witness, plain: encryption.no_encrypt, ..control };
+    let founding = match admission {
+        Admission::Closed { password, authority } => {
+            let digest =
+                password.as_deref().map_or_else(super::auth::unknown_password, super::auth::new_digest)?;
+            Some(super::auth::found(cluster, digest, authority))
+        }
+        Admission::Open => None,
+    };
     let foundation = founding.as_ref().map(|(foundation, _)| foundation);
     mds::control::create(dir, &control, foundation)?;
     services::register(context, dir)?;
@@ -78,10 +110,10 @@ pub(super) fn create_first_mds(
         super::auth::store_key(context, credentials)?;
     }
     context.add_to_bs_list(&[addr])?;
-    if password.is_none() && !addr.ip().is_loopback() {
+    if founding.is_none() && !addr.ip().is_loopback() {
         eprintln!(
             "pstorage: cluster '{cluster}' has no password and can't get one later: anyone who can reach it can \
-             read, change and delete everything. Only 'make-mds -I -p' creates a cluster with a password"
+             read, change and delete everything. Without --open, make-mds creates a cluster with a key"
         );
     }
     Ok(())
@@ -160,6 +192,7 @@ pub(super) fn create_added_mds(
     mds::control::KIND.make_ready(dir)?;
     let mut link = context.link_by(bootstrap)?;
     let mut others = link.members()?;
+    let plain = has_chosen_plain(&mut link)?;
     let id = add_member(&mut link, &others, addr, raft_addr)?;
     if let Some(max_count) = max_count {
         // The numbers tell hosts that join at the same time who was first.
@@ -174,7 +207,7 @@ pub(super) fn create_added_mds(
     }
     let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others)
         .with_cluster_info(link.cluster_info());
-    let control = MdsControl { witness: is_witness, ..control };
+    let control = MdsControl { witness: is_witness, plain, ..control };
     if let Err(why) = mds::control::create(dir, &control, None) {
         let after = match link.ask(ask::RemoveMds { id }) {
             Ok(()) => "The cluster was not changed".to_string(),
@@ -188,6 +221,13 @@ pub(super) fn create_added_mds(
     // Not only the new one: until it has started, commands on this host need another.
     context.add_to_bs_list(&[link.known(), &[addr]].concat())?;
     Ok(Some(id))
+}
+
+/// A new server that demanded TLS until it has the log would switch its callers to TLS for good.
+fn has_chosen_plain(link: &mut MdsLink) -> Outcome<bool> {
+    let is_off = |setting: &Setting| setting.key == mds::state::config::ENCRYPT && setting.value == 0;
+    Ok(link.ask(ask::GetConfig)?.iter().any(is_off)
+        && link.cluster_info().level.has(Feature::EncryptionByDefault))
 }
 
 /// Adds a server to the members of the cluster, until now `others`, and returns its number.

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use shards::input;
 use shards::output::one_line;
 use wire::ask;
-use wire::mds_api::{FileKind, RightsChange, RightsInfo, RightsList};
+use wire::level::Feature;
+use wire::mds_api::{FileKind, RightsChange, RightsInfo, RightsList, TokenDetails, TokenPurpose};
 use wire::rights::{Rights, Roles};
 use wire::token::{Token, TokenId};
 use wire::{CsId, MdsId, NodeId, ROOT};
@@ -34,12 +35,15 @@ pub struct Granted {
 pub struct MakeToken {
     #[command(flatten)]
     pub granted: Granted,
-    /// How long the token admits hosts, such as 30m or 7d. Those that it has admitted stay.
+    /// How long the token is valid, such as 30m or 7d. The hosts that it has admitted stay.
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_lifetime)]
     expires: u64,
-    /// How many hosts it admits. [default: any number]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    uses: Option<u32>,
+    /// How many hosts it admits.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    uses: u32,
+    /// The token opens the HTTP API, and admits no host.
+    #[arg(long, conflicts_with_all = ["uses", "join"])]
+    api: bool,
     /// Print a token for 'pstorage join', which also carries the cluster's name and addresses.
     #[arg(long)]
     join: bool,
@@ -139,24 +143,45 @@ fn change(link: &mut MdsLink, change: RightsChange) -> Outcome {
 pub fn make_token(context: &Context, arguments: &MakeToken) -> Outcome {
     let (mut link, _) = link_for_changes(context)?;
     let granted = arguments.granted.resolve(&mut link)?;
-    let token = create_token(&mut link, granted.rights, arguments.expires, arguments.uses.unwrap_or(0))?;
+    let purpose =
+        if arguments.api { TokenPurpose::Api } else { TokenPurpose::Hosts { uses: arguments.uses } };
+    let token = create_token(&mut link, granted.rights, arguments.expires, purpose)?;
     let id = token.id;
     let text = if arguments.join { join_text(context, &mut link, token)? } else { token.to_text() };
     let facts = json!({ "token": text, "id": id.to_string(), "lifetime-s": arguments.expires });
     context.tell(with_rights(facts, &granted), &text)
 }
 
-/// The link must be sealed. `max_nodes`: 0 means any number.
+/// The link must be sealed.
 pub(super) fn create_token(
     link: &mut MdsLink,
     rights: Rights,
     lifetime_s: u64,
-    max_nodes: u32,
+    purpose: TokenPurpose,
 ) -> Outcome<Token> {
     let token = Token::new(shards::host::random_bytes(), shards::host::random_bytes());
     let (id, digest) = (token.id, token.digest());
-    change(link, RightsChange::MakeToken { id, digest, rights, lifetime_s, max_nodes })?;
+    link.ask(ask::OwnRights)?; // Its answer tells the cluster's level.
+    // Hosts must be able to join during an upgrade.
+    let made = match purpose == TokenPurpose::Api || link.cluster_info().level.has(Feature::TokenPurposes) {
+        true => {
+            let lifetime_s = u32::try_from(lifetime_s).expect("a token lasts ten years at most");
+            RightsChange::IssueToken { id, digest, rights, lifetime_s, purpose }
+        }
+        false => RightsChange::MakeToken { id, digest, rights, lifetime_s, max_nodes: purpose.uses() },
+    };
+    change(link, made)?;
     Ok(token)
+}
+
+/// Empty until the cluster's level has them. The link must have had an answer.
+fn token_details(link: &mut MdsLink) -> Outcome<Vec<TokenDetails>> {
+    let are_known = link.cluster_info().level.has(Feature::TokenPurposes);
+    Ok(if are_known { link.ask(ask::ListTokens)? } else { Vec::new() })
+}
+
+fn listed(nodes: &[NodeId], separator: &str) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(separator)
 }
 
 pub(super) fn join_text(context: &Context, link: &mut MdsLink, token: Token) -> Outcome<String> {
@@ -165,27 +190,37 @@ pub(super) fn join_text(context: &Context, link: &mut MdsLink, token: Token) -> 
 }
 
 pub fn list_tokens(context: &Context) -> Outcome {
-    let (_, list) = link_for_changes(context)?;
-    let mut rows = table(&["TOKEN", "STATE", "EXPIRES", "NODES", "ROLE"]);
+    let (mut link, list) = link_for_changes(context)?;
+    let details = token_details(&mut link)?;
+    let mut rows = table(&["TOKEN", "FOR", "STATE", "EXPIRES", "NODES", "ROLE"]);
     let mut objects = Vec::new();
     for token in &list.tokens {
+        let details = details.iter().find(|details| details.id == token.id);
+        let is_revoked = details.is_some_and(|details| details.is_revoked);
+        let purpose = match details.and_then(|details| details.purpose) {
+            Some(TokenPurpose::Api) => "api",
+            Some(TokenPurpose::Hosts { .. } | TokenPurpose::Init { .. }) => "hosts",
+            None => "hosts,api",
+        };
         let state = match token.max_nodes as usize {
+            _ if is_revoked => "revoked",
             _ if token.is_expired => "expired",
             most @ 1.. if token.nodes.len() >= most => "used",
             _ => "valid",
         };
-        let nodes: Vec<String> = token.nodes.iter().map(NodeId::to_string).collect();
-        let nodes = if nodes.is_empty() { "-".into() } else { nodes.join(",") };
+        let nodes = if token.nodes.is_empty() { "-".into() } else { listed(&token.nodes, ",") };
         rows.add_row([
             token.id.to_string(),
+            purpose.into(),
             state.into(),
-            iso_time(token.expires_ms),
+            if is_revoked { "-".into() } else { iso_time(token.expires_ms) },
             nodes,
             in_words(&token.grants),
         ]);
         let uses = Some(token.max_nodes).filter(|most| *most != 0);
         let facts = json!({
             "id": token.id.to_string(), "state": state, "expires_ms": token.expires_ms, "nodes": token.nodes, "uses": uses,
+            "purpose": purpose,
         });
         objects.push(with_rights(facts, &token.grants));
     }
@@ -197,25 +232,67 @@ pub fn list_tokens(context: &Context) -> Outcome {
     context.tell_page(objects.into(), &text)
 }
 
-pub fn revoke_token(context: &Context, token: &str, consent: crate::Consent) -> Outcome {
+/// The nodes that a token has admitted, and that are not revoked.
+#[derive(Default)]
+struct Admitted {
+    revocable: Vec<NodeId>,
+    /// This node, and those with servers: revoking them could stop the whole cluster.
+    needed: Vec<NodeId>,
+}
+
+impl Admitted {
+    fn ask(link: &mut MdsLink, id: TokenId) -> Outcome<Admitted> {
+        let Some(token) = link.ask(ask::ListRights)?.tokens.into_iter().find(|token| token.id == id) else {
+            return Ok(Admitted::default());
+        };
+        let details = token_details(link)?.into_iter().find(|details| details.id == id);
+        let is_needed = |node: &NodeId, own| {
+            Some(*node) == own || details.as_ref().is_none_or(|details| details.with_servers.contains(node))
+        };
+        let members = link.ask(ask::ListNodes)?.into_iter().filter(|info| !info.taken_out);
+        let admitted = members.map(|info| info.node).filter(|node| token.nodes.contains(node));
+        let (needed, revocable) = admitted.partition(|node| is_needed(node, link.node()));
+        Ok(Admitted { revocable, needed })
+    }
+}
+
+/// The token stays listed while it has nodes, so an interrupted command can be repeated.
+pub fn revoke_token(context: &Context, token: &str, keeps_nodes: bool, consent: crate::Consent) -> Outcome {
     let id = JoinToken::parse(token).map(|join| join.token.id).or_else(|_| TokenId::parse(token))?;
     let (mut link, list) = link_for_changes(context)?;
     let found = list.tokens.iter().find(|token| token.id == id);
     let found = found.ok_or_else(|| format!("there is no token {id}: list-tokens lists the tokens"))?;
-    consent.ask(&format!("Revoke the token {id} for good?"))?;
-    change(&mut link, RightsChange::RevokeToken { id })?;
-    let nodes: Vec<String> = found.nodes.iter().map(NodeId::to_string).collect();
-    let stay = match nodes.is_empty() {
-        true => String::new(),
-        false => format!(
-            " The nodes that it has admitted stay until deauth-node revokes them: {}.",
-            nodes.join(", ")
-        ),
+    if !keeps_nodes && !found.nodes.is_empty() {
+        let level = link.cluster_info().level;
+        level
+            .require(Feature::TokenPurposes)
+            .map_err(|why| format!("{why}. Until then use --keep-nodes and deauth-node"))?;
+    }
+    let cut_off = match Admitted::ask(&mut link, id)?.revocable {
+        nodes if keeps_nodes || nodes.is_empty() => String::new(),
+        nodes => format!(" The mounts and guests of these nodes are cut off: {}.", listed(&nodes, ", ")),
     };
-    context.tell(
-        json!({ "id": id.to_string(), "nodes": found.nodes }),
-        &format!("Token {id} was revoked.{stay}"),
-    )
+    consent.ask(&format!("Revoke the token {id} for good?{cut_off}"))?;
+    change(&mut link, RightsChange::RevokeToken { id })?;
+    let mut sentence = format!("Token {id} was revoked.");
+    // Only now is the list of its nodes final.
+    let Admitted { revocable, needed } =
+        if keeps_nodes { Admitted::default() } else { Admitted::ask(&mut link, id)? };
+    revocable.iter().try_for_each(|node| super::auth::revoke_node(context, *node))?;
+    if !revocable.is_empty() {
+        sentence += &format!(" So were the nodes that it has admitted: {}.", listed(&revocable, ", "));
+    }
+    if keeps_nodes && !found.nodes.is_empty() {
+        sentence += &format!(" The nodes that it has admitted stay: {}.", listed(&found.nodes, ", "));
+    }
+    if !needed.is_empty() {
+        return Err(format!(
+            "{sentence} These of its nodes stay, because they run servers or this command: {}. Remove each with 'host \
+             remove' or deauth-node, or accept them with --keep-nodes",
+            listed(&needed, ", ")
+        ));
+    }
+    context.tell(json!({ "id": id.to_string(), "nodes": found.nodes, "revoked_nodes": revocable }), &sentence)
 }
 
 pub fn set_role(context: &Context, arguments: &SetRole) -> Outcome {

@@ -148,15 +148,21 @@ enum Command {
         init: bool,
         #[command(flatten)]
         new: NewMds,
-        /// Ask for the cluster's password.
+        /// Ask for a password with which hosts join. [default: only tokens admit hosts, until you run passwd]
         #[arg(short = 'p', long = "password", requires = "init")]
         password: bool,
         /// Read the password from a file.
         #[arg(long, requires = "init")]
         password_file: Option<PathBuf>,
-        /// Sign the certificates of nodes with this key (Ed25519, PEM) instead of a new one. Only with a password.
+        /// Sign the certificates of nodes with this key (Ed25519, PEM) instead of a new one.
         #[arg(long, value_name = "FILE", requires = "init")]
         authority: Option<PathBuf>,
+        /// Create no key: every host that reaches the cluster may do everything. This can't be changed later.
+        #[arg(long, requires = "init", conflicts_with_all = ["password", "password_file", "authority"])]
+        open: bool,
+        /// Create the cluster with net.encrypt=off: only for a network that nobody else can read or reach.
+        #[arg(long, requires = "init")]
+        no_encrypt: bool,
     },
     /// Adds a metadata server to a running cluster.
     ///
@@ -318,18 +324,22 @@ enum Command {
     /// Examples: pstorage -c pcs1 auth-node; pstorage -c pcs1 auth-node -b 10.30.100.101 --password-file /root/password;
     /// pstorage -c pcs1 auth-node --token-file /root/token
     AuthNode(auth::AuthNode),
-    /// Creates a token with which hosts join in a role (auth-node --token), and prints it.
+    /// Creates a token with which hosts join in a role (auth-node --token), or one for the HTTP API, and prints it.
     ///
-    /// Example: pstorage -c pcs1 make-token --role client --path /tenants/a --expires 1h
+    /// Examples: pstorage -c pcs1 make-token --role client --path /tenants/a --expires 1h; pstorage -c pcs1 make-token --api
+    /// --role client --expires 1y
     MakeToken(roles::MakeToken),
     /// Lists the tokens, without their secrets.
     ListTokens,
-    /// Revokes a token. The nodes that it has admitted stay.
+    /// Revokes a token, and the nodes that it has admitted, except those that run servers.
     ///
     /// Example: pstorage -c pcs1 revoke-token 0a1b2c3d
     RevokeToken {
         /// The token's id (list-tokens shows it).
         id: String,
+        /// Leave the nodes that it has admitted in the cluster.
+        #[arg(long)]
+        keep_nodes: bool,
         #[command(flatten)]
         consent: Consent,
     },
@@ -451,7 +461,7 @@ enum Command {
     /// 10.30.100.101:9530 --password-file FILE --tls-cert FILE --tls-key FILE
     Dashboard(dashboard::Arguments),
     /// Serves the HTTP API for control panels: volumes, clones, snapshots, limits, quotas, usage and health. Requests need
-    /// a token of make-token. /api/v1/openapi.json describes them.
+    /// a token of 'make-token --api'. /api/v1/openapi.json describes them.
     ///
     /// Example: pstorage -c pcs1 api --listen 10.30.100.101:9531 --tls-cert FILE --tls-key FILE
     Api(crate::commands::api::Arguments),
@@ -813,10 +823,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::ReplaceSsd(arguments) => replace_ssd::replace_ssd(context, &arguments),
         Command::RemoveDisk(arguments) => remove_disk::remove_disk(context, &arguments),
         Command::ListDrives(arguments) => crate::commands::drives::list_drives(context, &arguments),
-        Command::MakeMds { init: true, new, password, password_file, authority } => {
-            if authority.is_some() && !password && password_file.is_none() {
-                return Err("--authority is for a cluster with a password: add -p".into());
-            }
+        Command::MakeMds { init: true, new, password, password_file, authority, open, no_encrypt } => {
             let authority = authority.map(|file| auth::read_authority(&file)).transpose()?;
             let prompt = "Please enter password for cluster: ";
             let password = (password || password_file.is_some())
@@ -826,8 +833,12 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
                 context,
                 new.address,
                 &new.dir,
-                password.as_deref(),
-                authority,
+                if open {
+                    make_mds::Admission::Open
+                } else {
+                    make_mds::Admission::Closed { password, authority }
+                },
+                make_mds::Encryption { no_encrypt },
                 new.witness,
             )
         }
@@ -858,7 +869,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::AuthNode(arguments) => auth::auth_node(context, &arguments),
         Command::MakeToken(arguments) => roles::make_token(context, &arguments),
         Command::ListTokens => roles::list_tokens(context),
-        Command::RevokeToken { id, consent } => roles::revoke_token(context, &id, consent),
+        Command::RevokeToken { id, keep_nodes, consent } => {
+            roles::revoke_token(context, &id, keep_nodes, consent)
+        }
         Command::SetRole(arguments) => roles::set_role(context, &arguments),
         Command::ShowRole => roles::show_role(context),
         Command::Passwd { password_file } => auth::passwd(context, password_file.as_deref()),

@@ -414,6 +414,7 @@ requests! {
     ChangeKey { step: KeyStep } = (M::ChangeKey(step));
     OwnRights = RightsRequest::Own => RightsList { Plain(R::Rights(list)) => *list };
     ListRights = RightsRequest::List => RightsList { Plain(R::Rights(list)) => *list };
+    ListTokens = RightsRequest::Tokens => Vec<TokenDetails> { Plain(R::Tokens(tokens)) => tokens };
     ChangeRights { change: RightsChange } = (RightsRequest::Change(change));
     UseToken { id: TokenId, proof: [u8; 32] } = M::UseToken => RightsList { Plain(R::Rights(list)) => *list };
 

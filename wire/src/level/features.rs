@@ -26,7 +26,12 @@ macro_rules! features {
 }
 
 // Only what lies above `FeatureLevel::OLDEST`. A row reads: L10 Name "what the administrator has asked for";
-features! {}
+features! {
+    L10 LocalWithoutTls "a connection within a host without TLS";
+    L10 EncryptionByDefault "encryption by default";
+    L10 KeyRequired "a chunk server that requires its key";
+    L10 TokenPurposes "a token with one purpose";
+}
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

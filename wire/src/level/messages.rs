@@ -6,7 +6,7 @@
 use super::FeatureLevel;
 use crate::Kind;
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
-use crate::mds_api::{ClientNote, MdsReply, MdsRequest};
+use crate::mds_api::{ClientNote, MdsReply, MdsRequest, RightsChange, RightsRequest};
 
 impl Kind {
     /// The oldest protocol version that has this kind of message. Frames carry it, not their sender's newest version.
@@ -54,8 +54,15 @@ macro_rules! message_levels {
 //     Self::Name { .. } => L10,
 //     Self::Hosts(request) if matches!(**request, HostRequest::Name { .. }) => L10,
 message_levels! {
-    MdsRequest {}
-    MdsReply {}
+    MdsRequest {
+        Self::Rights(request) if matches!(
+            **request,
+            RightsRequest::Tokens | RightsRequest::Change(RightsChange::IssueToken { .. } | RightsChange::FinishJoin { .. })
+        ) => L10,
+    }
+    MdsReply {
+        Self::Tokens(_) => L10,
+    }
     ClientNote {}
     CsRequest {}
     CsReply {}

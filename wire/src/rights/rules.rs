@@ -278,7 +278,7 @@ impl MdsRequest {
             R::UseToken { .. } => Permission::of(ADMIN),
             R::Rights(request) => Permission::of(match **request {
                 RightsRequest::Own => Roles::EVERY,
-                RightsRequest::List | RightsRequest::Change(_) => ADMIN,
+                RightsRequest::List | RightsRequest::Tokens | RightsRequest::Change(_) => ADMIN,
             }),
             R::NewCs { .. } => Permission::of(Roles::CS),
             R::AddMds { .. } => Permission::of(Roles::MDS),

@@ -527,7 +527,9 @@ impl Session {
 
     pub fn on_frame(&mut self, env: &mut SessionEnv, frame: Frame) {
         let Some(link) = &mut self.link else { return };
-        match link.dialer.on_frame(env.io, frame, &self.rules) {
+        let dialed = link.dialer.on_frame(env.io, frame, &self.rules);
+        self.encrypts |= link.dialer.demands_tls();
+        match dialed {
             Dialed::Frame(frame) => self.on_message(env, frame),
             Dialed::Nothing | Dialed::Proved => {}
             Dialed::Open(_) => {
@@ -538,7 +540,6 @@ impl Session {
             }
             Dialed::Failed(failed) if link.dialer.is_open() => self.leave_server(env, failed.reason.into()),
             Dialed::Failed(failed) => {
-                self.encrypts |= failed.status == Status::NotEncrypted;
                 let has_new_key = failed.status == Status::WrongPassword && env.config.credentials.reload();
                 if has_new_key {
                     log_renewal(env.config);

@@ -269,9 +269,12 @@ pub fn reply_permits(
     cx.reply_cs(requester, &CsReply::Permits { permits: views.into_iter().map(permit).collect() });
 }
 
-/// The answer to [`RightsRequest::Own`] and [`RightsRequest::List`].
+/// The answer to a [`RightsRequest`] that changes nothing.
 pub fn list(requester: Requester, request: &RightsRequest, cx: &Context<'_>) -> MdsReply {
     let state = cx.state;
+    if *request == RightsRequest::Tokens {
+        return MdsReply::Tokens(queries::token_details(state));
+    }
     let mut list = RightsList { nodes: Vec::new(), tokens: Vec::new(), password: None, mds: cx.mds_addrs() };
     if *request == RightsRequest::List {
         (list.nodes, list.tokens) =
@@ -287,7 +290,7 @@ pub fn list(requester: Requester, request: &RightsRequest, cx: &Context<'_>) -> 
 pub fn use_token(requester: Requester, id: TokenId, proof: [u8; 32], cx: &mut Context<'_>) -> MdsReply {
     let found = queries::rights_by_proof(cx.state, id, proof, cx.wall_ms());
     let (Some(rights), Sender::Node(Caller { node, .. })) = (found, cx.net.sender(requester.conn)) else {
-        let detail = "the token is unknown, revoked, expired or used up, or its directory was removed".into();
+        let detail = "the token is unknown, revoked, expired or not for the HTTP API (make-token --api), or its directory was removed".into();
         return Refusal { status: Status::WrongPassword, detail }.into();
     };
     cx.net.use_token(requester.conn, id, rights);

@@ -4,6 +4,7 @@ pub mod access;
 pub mod archive;
 pub mod audit;
 pub mod copy_rates;
+pub mod encryption;
 pub mod events;
 pub mod health;
 pub mod leadership;

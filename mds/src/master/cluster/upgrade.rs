@@ -87,6 +87,7 @@ fn all_shards_of(cs: CsId, registry: &CsRegistry, cx: &Context<'_>) -> Option<Ve
 /// Raises the feature level, which every program supports.
 pub fn raise_level(requester: Requester, level: FeatureLevel, cx: &mut Context<'_>) {
     cx.propose_for(&Command::internal(cx.wall_ms(), raise_entry(level, cx)), Waiter::Client(requester));
+    super::encryption::propose_default(level, cx);
 }
 
 /// The identity counts only for a state that has none.

@@ -275,9 +275,14 @@ impl Cluster {
         set.unwrap_or(key.default)
     }
 
+    /// Whether a setting was ever set.
+    pub fn is_configured(&self, key: &str) -> bool {
+        self.config.contains_key(key)
+    }
+
     /// `net.metrics.port`. `None` if it was never set, so that no program has to be told that it is off.
     pub fn metrics_port(&self) -> Option<u16> {
-        let is_set = self.config.contains_key(config::METRICS_PORT);
+        let is_set = self.is_configured(config::METRICS_PORT);
         is_set.then(|| self.config_number(config::METRICS_PORT) as u16)
     }
 

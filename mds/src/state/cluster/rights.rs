@@ -2,19 +2,23 @@
 //!
 //! Invariants:
 //! - nothing is recorded here below feature level 3, or in a cluster without a password;
-//! - a node that is not recorded has all rights.
+//! - a node that is not recorded has all rights;
+//! - a token that was revoked or has expired stays while one of its nodes does, so that `revoke-token` can find them.
 
 use crate::state::answer::{Refusal, refuse};
 use crate::state::format::stored;
 use crate::state::format::stored::As;
 use rkyv::{Archive, Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::mds_api::TokenPurpose;
 use wire::rights::{Rights, RightsUpdate, Roles};
 use wire::token::{TokenDigest, TokenId};
 use wire::{ClientId, CsId, MdsId, NodeId, Status};
 
 /// Tokens that have not expired.
 const MAX_TOKENS: usize = 1000;
+/// The `expires_ms` of a revoked token: no clock makes it valid again.
+const REVOKED: u64 = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Archive, Serialize, Deserialize)]
 #[rkyv(derive(PartialEq, Eq, PartialOrd, Ord))]
@@ -70,9 +74,24 @@ pub(in crate::state) struct TokenRecord {
     pub nodes: Vec<NodeId>,
     /// 0: any number.
     pub max_nodes: u32,
+    /// `None`: both hosts and the HTTP API. It is stored in a block of its own.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub purpose: Option<TokenPurpose>,
 }
 
 impl TokenRecord {
+    pub fn admits_hosts(&self) -> bool {
+        self.purpose != Some(TokenPurpose::Api)
+    }
+
+    pub fn opens_api(&self) -> bool {
+        matches!(self.purpose, None | Some(TokenPurpose::Api))
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.expires_ms == REVOKED
+    }
+
     pub fn is_used_up(&self) -> bool {
         self.max_nodes != 0 && self.nodes.len() >= self.max_nodes as usize
     }
@@ -124,6 +143,10 @@ impl RightsTable {
         !self.nodes.is_empty()
     }
 
+    pub(in crate::state) fn servers(&self) -> impl Iterator<Item = (ServerId, NodeId)> {
+        self.servers.iter().map(|(server, node)| (*server, *node))
+    }
+
     pub(in crate::state) fn servers_on(&self, node: NodeId) -> impl Iterator<Item = ServerId> {
         self.servers.iter().filter(move |(_, on)| **on == node).map(|(server, _)| *server)
     }
@@ -158,9 +181,15 @@ impl RightsTable {
         self.sessions.remove(&session);
     }
 
-    /// A node that loses rights must not get them back with the token that it came by.
-    pub(in crate::state) fn revoke_token_of(&mut self, node: NodeId) {
-        self.tokens.retain(|token| !token.nodes.contains(&node));
+    /// The token that has admitted a node.
+    pub(in crate::state) fn token_of(&self, node: NodeId) -> Option<&TokenRecord> {
+        self.tokens.iter().find(|token| token.nodes.contains(&node))
+    }
+
+    pub(super) fn load_purpose(&mut self, id: TokenId, purpose: TokenPurpose) {
+        if let Some(token) = self.tokens.iter_mut().find(|token| token.id == id) {
+            token.purpose = Some(purpose);
+        }
     }
 
     /// A new node has come with these rights, by a token or else by the password.
@@ -175,20 +204,18 @@ impl RightsTable {
 
     pub(in crate::state) fn reassign(&mut self, node: NodeId, rights: Rights) {
         self.nodes.insert(node, NodeRights { rights, is_reassigned: true });
-        self.revoke_token_of(node);
     }
 
     pub(in crate::state) fn set_password_rights(&mut self, rights: Rights) {
         self.password = Some(rights);
     }
 
-    /// Returns false for a repetition. The tokens that have expired are forgotten.
+    /// Returns false for a repetition.
     pub(in crate::state) fn add_token(&mut self, new: TokenRecord, now: u64) -> Result<bool, Refusal> {
-        self.tokens.retain(|token| token.expires_ms > now);
         match self.tokens.iter().find(|token| token.id == new.id) {
             Some(token) if token.digest == new.digest => Ok(false),
             Some(_) => refuse(Status::Exists, "another token has this id: try again"),
-            None if self.tokens.len() >= MAX_TOKENS => {
+            None if self.tokens.iter().filter(|token| token.expires_ms > now).count() >= MAX_TOKENS => {
                 refuse(Status::NoSpace, format!("there are {MAX_TOKENS} tokens: revoke some"))
             }
             None => {
@@ -198,8 +225,16 @@ impl RightsTable {
         }
     }
 
-    /// Returns whether there was such a token.
-    pub(in crate::state) fn remove_token(&mut self, id: TokenId) -> bool {
-        self.tokens.extract_if(.., |token| token.id == id).next().is_some()
+    /// Returns false if there is no such token, or it was revoked before.
+    pub(in crate::state) fn revoke_token(&mut self, id: TokenId) -> bool {
+        let token = self.tokens.iter_mut().find(|token| token.id == id && !token.is_revoked());
+        token.map(|token| token.expires_ms = REVOKED).is_some()
+    }
+
+    /// Forgets the tokens that have ended by this time, unless they have a node that is not among `taken_out`.
+    /// `None`: also those.
+    pub(in crate::state) fn forget_tokens(&mut self, ended_by_ms: u64, taken_out: Option<&BTreeSet<NodeId>>) {
+        let is_member = |node: &NodeId| taken_out.is_some_and(|taken_out| !taken_out.contains(node));
+        self.tokens.retain(|token| token.expires_ms > ended_by_ms || token.nodes.iter().any(is_member));
     }
 }

@@ -64,6 +64,9 @@ pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
             sites::refresh(cluster);
         }
         Block::Rights(rights) => cluster.rights = *rights,
+        Block::TokenPurposes(rows) => {
+            rows.into_iter().for_each(|(id, purpose)| cluster.rights.load_purpose(id, purpose.load()))
+        }
         Block::Events(rows) => cluster.events.load(rows.load()),
         _ => unreachable!("the block is of another part"),
     }
@@ -109,6 +112,11 @@ pub(in crate::state) fn write(
         let row =
             LevelRow { level: cluster_info.level.0, id: id.0, unstamped: unstamped.into_iter().collect() };
         sections.add(Order::Level, once(Block::Level(Box::new(row))));
+    }
+    let purposes: Vec<_> =
+        rights.tokens().filter_map(|token| Some((token.id, Stored::store(&token.purpose?)))).collect();
+    if !purposes.is_empty() {
+        sections.add(Order::TokenPurposes, once(Block::TokenPurposes(purposes)));
     }
     if rights != RightsTable::default() {
         sections.add(Order::Rights, once(Block::Rights(Box::new(rights))));

@@ -96,6 +96,8 @@ pub(in crate::state) enum Block {
     Seats(Vec<(CsId, super::RingPosition)>),
     Sites(Box<super::cluster::SiteRows>),
     Audit(Vec<super::audit::Record>),
+    // Level 10.
+    TokenPurposes(Vec<(wire::token::TokenId, stored::TokenPurpose)>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -123,6 +123,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Seats(_)
         | B::Sites(_)
         | B::Rights(_)
+        | B::TokenPurposes(_)
         | B::Events(_) => cluster::load(cluster, block),
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),
         B::Usage(rows) => usages.load(*rows),

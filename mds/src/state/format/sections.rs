@@ -24,6 +24,7 @@ pub(in crate::state) enum Order {
     Recoveries,
     ChangedFiles,
     Rights,
+    TokenPurposes,
     Properties,
     Names,
     InSyncUntil,

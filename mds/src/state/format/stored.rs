@@ -191,7 +191,10 @@ stored! {
         RevokeToken { id: TokenId },
         SetNode { node: NodeId, rights: Rights, cs: Vec<CsId>, mds: Vec<MdsId> },
         SetPassword { rights: Rights },
+        IssueToken { id: TokenId, digest: TokenDigest, rights: Rights, lifetime_s: u32, purpose: TokenPurpose },
+        FinishJoin { node: NodeId },
     }
+    enum TokenPurpose = api::TokenPurpose { Api, Hosts { uses: u32 }, Init { uses: u32 } }
     enum LockKind = api::LockKind { Shared, Exclusive }
     struct RangeLock = api::RangeLock { first: u64, last: u64, kind: LockKind, owner: u64, handle: u64, pid: u32 }
     enum Holding = api::Holding { Locks(locks: Vec<RangeLock>), Delegation(kind: LockKind) }

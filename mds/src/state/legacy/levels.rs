@@ -151,7 +151,7 @@ stored_levels! {
     KeyStep { L1: Begin, Finish, Cancel; }
     NameChange { L1: Add, Remove; }
     Severity { L1: Info, Warn, Err; }
-    RightsChange { L3: MakeToken, RevokeToken, SetNode, SetPassword; }
+    RightsChange { L3: MakeToken, RevokeToken, SetNode, SetPassword; L10: IssueToken, FinishJoin; }
     Holding { L4: Locks, Delegation(inner); }
     LockKind { L4: Shared, Exclusive; }
     PosixChange { L4: Link, CreateUnnamed, RenameWhiteout, SetImmutable, SetFill, ShareChunks; }
@@ -172,6 +172,7 @@ stored_levels! {
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
         L9: Counts, Spaces, Usage(inner), Seats, Sites, Audit;
+        L10: TokenPurposes;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

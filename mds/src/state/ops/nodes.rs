@@ -69,7 +69,7 @@ pub(in crate::state) fn take_out_node(
     effects: &mut Vec<Effect>,
 ) -> Answered {
     if let Some(name) = cluster.nodes_mut().membership_mut()?.take_out(node)? {
-        cluster.rights_mut().revoke_token_of(node);
+        super::rights::revoke_token_of(cluster, node);
         cluster.log(
             now,
             "MDS",

@@ -10,8 +10,9 @@ use crate::state::format::stored;
 use crate::state::format::stored::As;
 use crate::state::namespace::Namespace;
 use rkyv::{Archive, Deserialize, Serialize};
-use wire::mds_api::{MdsReply, NewNode, RightsChange, Severity};
-use wire::rights::Rights;
+use wire::level::Feature;
+use wire::mds_api::{MdsReply, NewNode, RightsChange, Severity, TokenPurpose};
+use wire::rights::{Rights, Roles};
 use wire::token::TokenId;
 use wire::{ClientId, NodeId, ROOT, Status};
 
@@ -92,6 +93,10 @@ fn admit(
         Ok(record) => record,
         Err(id) => return refuse(Status::Denied, format!("token {id} was revoked or has expired")),
     };
+    if let Some(token) = record.filter(|token| !token.admits_hosts()) {
+        let why = format!("token {} is for the HTTP API, and admits no host", token.id);
+        return refuse(Status::Denied, why);
+    }
     // A repetition, or a host that shows the public key of another one: the node keeps the rights that it has.
     if let Some(node) = cluster.nodes().node_with_key(new) {
         if record.is_some_and(|token| !token.nodes.contains(&node)) {
@@ -100,7 +105,8 @@ fn admit(
         return admitted(cluster, node, new);
     }
     if let Some(token) = record.filter(|token| token.is_used_up()) {
-        return refuse(Status::Denied, format!("token {} has admitted all the nodes that it may", token.id));
+        let why = format!("token {} has admitted all the nodes that it may", token.id);
+        return refuse(Status::Denied, why);
     }
     let rights = record.map_or(cluster.rights().password_rights(), |token| token.rights);
     if !namespace.lies_in(rights.root, ROOT) {
@@ -113,17 +119,28 @@ fn admit(
 
 /// Returns the message for the event log, unless the change is a repetition.
 fn change_rights(tables: &mut Tables, now: u64, change: &RightsChange) -> Result<Option<String>, Refusal> {
+    let expiry = |lifetime_s: u64| now.saturating_add(lifetime_s.saturating_mul(1000));
     match *change {
         RightsChange::MakeToken { id, digest, rights, lifetime_s, max_nodes } => {
-            let granted = check_rights(tables.namespace, rights)?;
-            let expires_ms = now.saturating_add(lifetime_s.saturating_mul(1000));
-            let token = TokenRecord { id, digest, rights, expires_ms, nodes: Vec::new(), max_nodes };
-            let is_new = tables.cluster.rights_mut().add_token(token, now)?;
-            Ok(is_new.then(|| format!("Token {id} was created: it grants {granted}")))
+            let (expires_ms, nodes) = (expiry(lifetime_s), Vec::new());
+            add_token(
+                tables,
+                now,
+                TokenRecord { id, digest, rights, expires_ms, nodes, max_nodes, purpose: None },
+            )
+        }
+        RightsChange::IssueToken { id, digest, rights, lifetime_s, purpose } => {
+            if purpose != TokenPurpose::Api && purpose.uses() == 0 {
+                return refuse(Status::InvalidArgument, "a token for hosts needs at least one use");
+            }
+            let (expires_ms, nodes) = (expiry(lifetime_s.into()), Vec::new());
+            let (max_nodes, purpose) = (purpose.uses(), Some(purpose));
+            add_token(tables, now, TokenRecord { id, digest, rights, expires_ms, nodes, max_nodes, purpose })
         }
         RightsChange::RevokeToken { id } => {
-            Ok(tables.cluster.rights_mut().remove_token(id).then(|| format!("Token {id} was revoked")))
+            Ok(revoke_token(tables.cluster, id).then(|| format!("Token {id} was revoked")))
         }
+        RightsChange::FinishJoin { node } => Ok(finish_join(tables.cluster, node)),
         RightsChange::SetPassword { rights } => {
             let granted = check_rights(tables.namespace, rights)?;
             tables.cluster.rights_mut().set_password_rights(rights);
@@ -135,6 +152,47 @@ fn change_rights(tables: &mut Tables, now: u64, change: &RightsChange) -> Result
             set_rights(tables, node, rights, &servers).map(Some)
         }
     }
+}
+
+fn add_token(tables: &mut Tables, now: u64, token: TokenRecord) -> Result<Option<String>, Refusal> {
+    let (id, granted) = (token.id, check_rights(tables.namespace, token.rights)?);
+    forget_tokens(tables.cluster, now);
+    let is_new = tables.cluster.rights_mut().add_token(token, now)?;
+    Ok(is_new.then(|| format!("Token {id} was created: it grants {granted}")))
+}
+
+fn revoke_token(cluster: &mut Cluster, id: TokenId) -> bool {
+    let is_change = cluster.rights_mut().revoke_token(id);
+    forget_tokens(cluster, 0);
+    is_change
+}
+
+/// A node that loses rights must not get them back with the token that it came by.
+pub(super) fn revoke_token_of(cluster: &mut Cluster, node: NodeId) {
+    if let Some(id) = cluster.rights().token_of(node).map(|token| token.id) {
+        revoke_token(cluster, id);
+    }
+}
+
+fn forget_tokens(cluster: &mut Cluster, ended_by_ms: u64) {
+    let taken_out = cluster.level().has(Feature::TokenPurposes).then(|| cluster.nodes().taken_out());
+    cluster.rights_mut().forget_tokens(ended_by_ms, taken_out.as_ref());
+}
+
+/// The token stays valid for the other hosts. Returns the message for the event log, if the node's rights have changed.
+fn finish_join(cluster: &mut Cluster, node: NodeId) -> Option<String> {
+    let (table, taken_out) = (cluster.rights(), cluster.nodes().taken_out());
+    let is_other_admin =
+        |other: NodeId| other != node && !taken_out.contains(&other) && table.rights_of(other).is_admin();
+    let needs_less = matches!(table.token_of(node)?.purpose, Some(TokenPurpose::Init { .. }))
+        && !table.is_reassigned(node)
+        && cluster.nodes_of_mds().iter().all(|(_, at)| *at != node)
+        && cluster.nodes().iter().any(|(other, _)| is_other_admin(other));
+    needs_less.then(|| {
+        let roles = Roles::CS.with(Roles::CLIENT);
+        cluster.rights_mut().reassign(node, Rights::of(roles));
+        format!("Node {node} runs no metadata server, and has the role '{roles}' from now on")
+    })
 }
 
 fn set_rights(
@@ -165,6 +223,7 @@ fn set_rights(
     tables.cluster.rights_mut().assign_servers(servers.iter().map(|server| (*server, node)));
     if tables.cluster.rights().rights_of(node) != rights {
         tables.cluster.rights_mut().reassign(node, rights);
+        revoke_token_of(tables.cluster, node);
         revoke_out_of_reach(tables, None);
     }
     Ok(format!("Node {node} has {granted} from now on"))

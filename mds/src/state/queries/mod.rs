@@ -84,7 +84,7 @@ pub(super) use requests::remembers_answer_to;
 pub(crate) use requests::{answer_query, lookup, resolve};
 pub(crate) use rights::{
     describe_nodes, describe_rights, describe_tokens, is_visible, rights_by_proof, sessions_without_node,
-    valid_leases,
+    token_details, tokens_without_purpose, valid_leases,
 };
 pub(super) use snapshots::check_removable;
 pub(super) use snapshots::is_placement;

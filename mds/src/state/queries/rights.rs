@@ -4,7 +4,9 @@ use super::views::behind_view;
 use crate::state::State;
 use crate::state::cluster::TokenRecord;
 use crate::state::namespace::LeaseRecord;
-use wire::mds_api::{RightsInfo, TokenInfo};
+use std::collections::BTreeSet;
+use wire::level::Feature;
+use wire::mds_api::{RightsInfo, TokenDetails, TokenInfo};
 use wire::rights::Rights;
 use wire::token::TokenId;
 use wire::{ClientId, FileId, NodeId, ROOT};
@@ -14,10 +16,11 @@ pub fn sessions_without_node(state: &State) -> impl Iterator<Item = ClientId> {
     state.leases().session_ids().filter(|client| state.cluster().rights().node_of_session(*client).is_none())
 }
 
-/// What a token grants, if it would admit a host now.
+/// What a token grants, if it opens the HTTP API now.
 pub fn rights_by_proof(state: &State, id: TokenId, proof: [u8; 32], now_ms: u64) -> Option<Rights> {
     let token = state.cluster().rights().tokens().find(|token| token.id == id)?;
     let is_valid = token.expires_ms > now_ms
+        && token.opens_api()
         && !token.is_used_up()
         && state.namespace().lies_in(token.rights.root, ROOT);
     (is_valid && token.digest.proof() == proof).then_some(token.rights)
@@ -52,6 +55,27 @@ pub fn describe_tokens(state: &State, now_ms: u64) -> Vec<TokenInfo> {
         max_nodes: token.max_nodes,
     };
     state.cluster().rights().tokens().map(describe).collect()
+}
+
+pub fn token_details(state: &State) -> Vec<TokenDetails> {
+    let cluster = state.cluster();
+    let running = cluster.rights().servers().filter(|(server, _)| cluster.has_server(*server));
+    let with_servers: BTreeSet<NodeId> = running.map(|(_, node)| node).collect();
+    let describe = |token: &TokenRecord| TokenDetails {
+        id: token.id,
+        purpose: token.purpose,
+        is_revoked: token.is_revoked(),
+        with_servers: token.nodes.iter().copied().filter(|node| with_servers.contains(node)).collect(),
+    };
+    cluster.rights().tokens().map(describe).collect()
+}
+
+/// The tokens that will still serve both hosts and the HTTP API at this time, once the cluster can replace them.
+pub fn tokens_without_purpose(state: &State, at_ms: u64) -> impl Iterator<Item = TokenId> {
+    let is_replaceable = state.level().has(Feature::TokenPurposes);
+    let lasts = move |token: &&TokenRecord| token.expires_ms > at_ms && !token.is_used_up();
+    let tokens = state.cluster().rights().tokens().filter(lasts);
+    tokens.filter(move |token| is_replaceable && token.purpose.is_none()).map(|token| token.id)
 }
 
 /// Whether a node whose root is `root` may see an existing file: it is in the subtree, or it has no name and the

@@ -186,6 +186,7 @@ fn ops() -> Vec<Op> {
     ops.extend(super::mirrors::golden_ops());
     ops.extend(super::tenants::golden_ops());
     ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
+    ops.extend(token_changes().into_iter().map(|change| Op::Rights(Box::new(RightsOp::Change(change)))));
     ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
     ops.extend(super::locks::samples());
     ops.extend(super::trash::samples());
@@ -199,6 +200,25 @@ fn ops() -> Vec<Op> {
     ops
 }
 
+fn token_changes() -> Vec<RightsChange> {
+    use wire::mds_api::TokenPurpose;
+    let purposes = [TokenPurpose::Api, TokenPurpose::Hosts { uses: 3 }, TokenPurpose::Init { uses: 4 }];
+    covers!(&purposes, TokenPurpose: Api | Hosts | Init);
+    let (digest, rights) = (TokenDigest([8; 32]), Rights::ALL);
+    let issue =
+        |(id, purpose)| RightsChange::IssueToken { id: TokenId(id), digest, rights, lifetime_s: 9, purpose };
+    (10..).zip(purposes).map(issue).chain([RightsChange::FinishJoin { node: NodeId(1) }]).collect()
+}
+
+fn state_with_token_purposes() -> State {
+    let mut state = state_at_level_9();
+    raise_level(&mut state, FeatureLevel::L10);
+    for change in token_changes() {
+        ops::rights_op(&mut state.tables(&mut Vec::new()), 9, &RightsOp::Change(change)).unwrap();
+    }
+    state
+}
+
 /// They succeed in this order on a state with a password and an MDS#1, and then fill every part of the table of rights.
 #[rustfmt::skip]
 fn rights_ops() -> Vec<RightsOp> {
@@ -210,7 +230,7 @@ fn rights_ops() -> Vec<RightsOp> {
         RightsChange::SetNode { node, rights: Rights::of(Roles::ANY), cs: vec![CsId(4)], mds: vec![MdsId(1)] },
         RightsChange::SetPassword { rights },
     ];
-    covers!(&changes, RightsChange: MakeToken | RevokeToken | SetNode | SetPassword);
+    covers!(changes.iter().chain(&token_changes()), RightsChange: MakeToken | RevokeToken | SetNode | SetPassword | IssueToken | FinishJoin);
     let servers = [ServerId::Cs(CsId(4)), ServerId::Mds(MdsId(1))];
     covers!(&servers, ServerId: Cs | Mds);
     let mut ops = changes.map(RightsOp::Change).to_vec();
@@ -778,6 +798,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
     let states = [
         state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
         state_at_level_7(), state_at_level_8(), state_at_level_9(),
+        state_with_token_purposes(),
     ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
@@ -797,6 +818,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
         | Counts | Spaces | Usage | Seats | Sites | Audit
+        | TokenPurposes
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -150,6 +150,7 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
         journal_dir: None,
         journal_tag: None,
         map_cache_bytes: None,
+        needs_key: false,
         cache: None,
         journal_bytes: JOURNAL_BYTES,
     };

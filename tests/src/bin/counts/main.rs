@@ -81,6 +81,7 @@ impl Rig<'_> {
     fn start_servers(&self) -> [Running; 3] {
         let cluster = &self.cluster;
         cluster.up_with(&[
+            "--no-encrypt",
             "--mds",
             "1",
             "--cs",

@@ -106,6 +106,7 @@ fn open(archive: &Path, programs: &Path) {
     change(&mut site, &mut manifest, "before");
     let upgraded = answer(&site, "upgrade --finalize");
     assert_eq!(upgraded["feature_level"], wire::FeatureLevel::NEWEST.0, "{upgraded:#}");
+    site.wait("the cluster encrypts", |site| answer(site, "get-config")["net.encrypt"] == "1");
     change(&mut site, &mut manifest, "after");
     site.stop(GATEWAY);
     site.unmount("mnt");

@@ -6,10 +6,12 @@ use pstorage_tests::debian::Debian;
 use serde_json::{Value, json};
 
 impl Site {
-    /// Returns the token. Each host gets the arguments of `add-disk` at its place.
-    fn cluster(&self, replicas: u8, disks: &[&str]) -> String {
-        let token =
-            self.json(1, &format!("init c1 --replicas {replicas}:1"))["token"].as_str().unwrap().to_string();
+    /// Each host gets the arguments of `add-disk` at its place.
+    fn cluster(&self, replicas: u8, disks: &[&str]) {
+        let token = self.json(1, &format!("init c1 --replicas {replicas}:1 --uses 3"))["token"]
+            .as_str()
+            .unwrap()
+            .to_string();
         for host in 2..=disks.len() {
             self.json(host, &format!("join {token} --no-mount --no-volumed"));
         }
@@ -19,7 +21,6 @@ impl Site {
         self.servers("active").into_iter().for_each(|cs| drop(self.disk_of(cs)));
         self.on(1, "head -c 40K /dev/urandom >data; for n in $(seq 8); do dd if=data of=/mnt/c1/$n bs=40K conv=fsync; done").ok();
         self.assert_intact();
-        token
     }
 
     fn assert_intact(&self) {
@@ -225,7 +226,11 @@ fn a_dead_disk_that_is_still_mounted_is_removed_before_its_ssd_is_replaced() {
 fn hosts_are_installed_anew_and_removed() {
     let Some(site) = Site::new("setup-remove", 4, 5) else { return };
     site.on(3, "mkdir /etc/pstorage; echo a.b.c >/etc/pstorage/location").ok();
-    let token = site.cluster(2, &["$D0", "$D1", "$D2 --journal $D4 --journal-slots 8", "$D3"]);
+    site.cluster(2, &["$D0", "$D1", "$D2 --journal $D4 --journal-slots 8", "$D3"]);
+    site.on(1, "pstorage set-role 4 --role admin").ok();
+    // An interrupted command may lose the key for which it has used the token.
+    let token =
+        site.json(1, "make-token --role admin --join --uses 9")["token"].as_str().unwrap().to_string();
     let identity =
         || site.on(3, "cat /etc/pstorage/host_id /etc/pstorage/location; sort /etc/fstab").ok().to_string();
     let before = identity();

@@ -62,6 +62,7 @@ fn two_hosts_with_a_witness_are_healthy_and_one_alone_is_an_error() {
     let token = site.json(1, "init c1 --sites --no-volumed")["token"].as_str().unwrap().to_string();
     site.json(3, &format!("join {token} --witness"));
     site.json(2, &format!("join {token} --no-mount --no-volumed"));
+    assert_eq!(site.json(1, "-c c1 list-tokens")[0]["state"], "used", "it has two uses");
     (1..=2).for_each(|host| _ = site.json(host, &format!("add-disk $D{}", host - 1)));
     let write = "dd if=/dev/urandom of=/mnt/c1/vm.raw bs=1M count=1 conv=fsync,notrunc";
     site.on(1, write).ok();

@@ -10,7 +10,7 @@ pub const MAX_PATH_CHARS: usize = 1024;
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InputError {
-    #[error("send a token of 'pstorage make-token' as 'Authorization: Bearer TOKEN'")]
+    #[error("send a token of 'pstorage make-token --api' as 'Authorization: Bearer TOKEN'")]
     NoToken,
     #[error("{0}")]
     Token(String),

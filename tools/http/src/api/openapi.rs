@@ -59,7 +59,7 @@ fn document() -> Value {
         "paths": paths,
         "components": {
             "securitySchemes": {
-                "token": { "type": "http", "scheme": "bearer", "description": "A token of 'pstorage make-token'." },
+                "token": { "type": "http", "scheme": "bearer", "description": "A token of 'pstorage make-token --api'." },
             },
             "responses": failures,
             "schemas": schemas,

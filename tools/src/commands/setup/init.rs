@@ -11,9 +11,14 @@ use shards::text::at;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use wire::ask;
+use wire::mds_api::TokenPurpose;
 use wire::rights::Rights;
 
 const TOKEN_LIFETIME_S: u64 = 24 * 3600;
+/// The second and the third host.
+const USUAL_USES: u32 = 2;
+/// Two hosts in each room and the witness, without the first host.
+const USES_OF_ROOMS: u32 = 4;
 const USUAL_REPLICAS: (u8, u8) = (3, 2);
 
 #[derive(clap::Args)]
@@ -39,6 +44,11 @@ pub struct Arguments {
     /// Read that password from a file.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
+    /// How many hosts the printed token admits. [default: 2; with --sites and rooms, 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    uses: Option<u32>,
+    #[command(flatten)]
+    encryption: make_mds::Encryption,
     #[command(flatten)]
     mount: MountOptions,
     #[command(flatten)]
@@ -67,16 +77,19 @@ pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
     member::enable_backups(setup, true)?;
     mount.iter().try_for_each(|entry| member::mount(setup, entry))?;
     arguments.mount.start_disk_daemon(setup)?;
+    let has_rooms = arguments.sites && room.name.is_some();
+    let uses = arguments.uses.unwrap_or(if has_rooms { USES_OF_ROOMS } else { USUAL_USES });
     let token = setup.steps.run("create a token for the other hosts", || {
         let mut link = setup.context.link()?.sealed();
-        let token = roles::create_token(&mut link, Rights::ALL, TOKEN_LIFETIME_S, 0)?;
+        let token =
+            roles::create_token(&mut link, Rights::ALL, TOKEN_LIFETIME_S, TokenPurpose::Init { uses })?;
         roles::join_text(&setup.context, &mut link, token)
     })?;
     let join = format!("  pstorage join {}", token.as_deref().unwrap_or_default());
-    let in_room = if arguments.sites && room.name.is_some() { " --room ROOM" } else { "" };
+    let in_room = if has_rooms { " --room ROOM" } else { "" };
     let mut lines = vec![
         format!(
-            "Cluster '{}' is running. Within 24 hours, run this on each other host, and keep it secret:",
+            "Cluster '{}' is running. Within 24 hours, run this on each other host ({uses} at most), and keep it secret:",
             setup.cluster
         ),
         format!("{join}{in_room}"),
@@ -143,14 +156,15 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<(PathBuf, Option<Stri
     if found.is_none() {
         make_mds::check_first_mds(context, addr, &dir)?;
     }
-    let password = password(setup, arguments)?.unwrap_or_else(shards::host::random_hex::<32>);
+    let password = password(setup, arguments)?;
     setup.steps.run(&member::create_text(&dir, addr), || {
         if found.is_some() {
             let control = dir.join(shards::control::FILE);
             std::fs::remove_file(&control).map_err(at(&control))?;
         }
         shards::host::create_public_dir(&setup.base_dir)?;
-        make_mds::create_first_mds(context, addr, &dir, Some(&password), None, false)
+        let admission = make_mds::Admission::Closed { password, authority: None };
+        make_mds::create_first_mds(context, addr, &dir, admission, arguments.encryption, false)
     })?;
     Ok((dir, None))
 }

@@ -17,8 +17,10 @@ use shards::text::at;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use system::device;
+use wire::ask;
 use wire::auth::Credentials;
-use wire::mds_api::MdsInfo;
+use wire::level::Feature;
+use wire::mds_api::{MdsInfo, RightsChange};
 use wire::rights::{Rights, Roles};
 
 const ENOUGH: &str = "the cluster has enough; --mds adds one";
@@ -117,6 +119,9 @@ pub fn join(context: &Context, arguments: &Arguments) -> Outcome {
             Started::default()
         }
     };
+    if let Some(link) = link.as_mut().filter(|_| token.is_some() && rights.is_admin() && dir.is_none()) {
+        lines.extend(drop_unneeded_rights(setup, link)?);
+    }
     if !rights.has(Roles::MDS) && !rights.has(Roles::CS) || link.is_none() {
         room.save(setup)?;
     }
@@ -156,6 +161,20 @@ pub fn join(context: &Context, arguments: &Arguments) -> Outcome {
     let node = link.as_ref().and_then(MdsLink::node);
     setup
         .end(json!({ "node": node, "mds_dir": dir, "cs": cs, "mount": mount.map(|entry| entry.dir) }), &lines)
+}
+
+/// For a host without a metadata server. The master knows whether its token was that of `init`. Returns what to tell.
+fn drop_unneeded_rights(setup: &Setup, link: &mut MdsLink) -> Outcome<Option<String>> {
+    let is_due = !setup.steps.is_dry_run() && link.cluster_info().level.has(Feature::TokenPurposes);
+    let Some(node) = link.node().filter(|_| is_due) else { return Ok(None) };
+    let asked = link.ask(ask::ChangeRights { change: RightsChange::FinishJoin { node } });
+    // If an answer is lost, the repetition is refused for lack of the role.
+    let rights = own_rights(link)?;
+    if rights.is_admin() {
+        return Ok(asked.map(|()| None)?);
+    }
+    link.fetch_certificate();
+    Ok(Some(format!("It runs no metadata server, so its role is {}: set-role changes that.", rights.roles)))
 }
 
 fn read_token(word: &str) -> Outcome<JoinToken> {
@@ -244,14 +263,13 @@ fn authenticate(setup: &Setup, token: &JoinToken, has_key: bool) -> Outcome<Opti
             Err(_) => {}
         }
     }
-    auth::check_token(cluster, &token.mds, &token.token).map_err(|why| {
-        match why.contains("has expired") {
-            true => format!("{why}. For a new token, run 'pstorage init {cluster}' on the first host again"),
-            false => why,
-        }
-    })?;
+    let with_advice = |why: String| match why.contains("has expired") || why.contains("has admitted all") {
+        true => format!("{why}. For a new token, run 'pstorage init {cluster}' on the first host again"),
+        false => why,
+    };
+    auth::check_token(cluster, &token.mds, &token.token).map_err(with_advice)?;
     let admit = || auth::admit_with_token(context, &token.mds, &token.token).and_then(|()| context.link());
-    steps.run(&what, admit)
+    steps.run(&what, admit).map_err(with_advice)
 }
 
 /// `had_key`: before this command.

@@ -48,6 +48,11 @@ pub enum Refusal {
     #[error("{0} needs the role admin (set-role)")]
     NeedsAdmin(&'static str),
     #[error(
+        "removing a chunk server needs the role admin: run 'pstorage rm-cs' on such a host (with -f for a dead disk), and \
+         then repeat this command"
+    )]
+    RemovalNeedsAdmin,
+    #[error(
         "this host has no valid key of cluster '{0}': specify a token of 'pstorage make-token --role admin --join'"
     )]
     NeedsToken(String),

@@ -33,7 +33,7 @@ impl Removal {
     /// Changes nothing. `force`: running servers are dropped if the others can't take their replicas.
     pub fn checked(mut self, setup: &Setup, membership: &Membership, force: bool) -> Outcome<Removal> {
         if !membership.rights.is_admin() && self.to_drop.len() + self.to_drain.len() > 0 {
-            return Err(Refusal::NeedsAdmin("removing a chunk server").into());
+            return Err(Refusal::RemovalNeedsAdmin.into());
         }
         let mut link = setup.context.link()?;
         let mut ask = |servers: &[CsInfo], force| -> Outcome {

@@ -705,6 +705,61 @@ fn a_token_admits_hosts_until_it_expires_is_used_up_or_is_revoked() {
 }
 
 #[test]
+fn only_the_token_of_init_leaves_a_host_without_a_metadata_server_with_fewer_rights() {
+    use wire::mds_api::TokenPurpose;
+    let mut b = Bench::new();
+    let least = Rights::of(Roles::CS.with(Roles::CLIENT));
+    for (purpose, left) in
+        [(TokenPurpose::Hosts { uses: 2 }, Rights::ALL), (TokenPurpose::Init { uses: 2 }, least)]
+    {
+        let token = Token::new(b.next().to_le_bytes(), [9; 16]);
+        let (id, digest) = (token.id, token.digest());
+        b.change(RightsChange::IssueToken { id, digest, rights: Rights::ALL, lifetime_s: 60, purpose });
+        for _ in 0..2 {
+            let key = b.join(Some(&token)).unwrap();
+            let line = b.connect(&key, Peer::Tool).unwrap();
+            let finish = RightsChange::FinishJoin { node: key.node_id().unwrap() };
+            assert_eq!(
+                b.status(line, MdsRequest::Rights(Box::new(RightsRequest::Change(finish)))),
+                Status::Ok
+            );
+            let MdsReply::Rights(own) = b.ask(line, MdsRequest::Rights(Box::new(RightsRequest::Own))) else {
+                panic!()
+            };
+            assert_eq!(own.nodes[0].1.rights, left);
+        }
+        assert_eq!(b.join(Some(&token)).err(), Some(Status::Denied));
+    }
+}
+
+#[test]
+fn health_names_a_token_without_a_purpose_that_lasts() {
+    let mut b = Bench::new();
+    let named = |b: &mut Bench| {
+        let MdsReply::Health(health) = b.ask(b.admin, MdsRequest::Health) else { panic!() };
+        health
+            .conditions
+            .iter()
+            .find(|found| found.code == "TOKEN_UNRESTRICTED")
+            .map(|found| found.cause.clone())
+    };
+    b.token(Rights::ALL, 0);
+    assert_eq!(named(&mut b), None);
+    let token = Token::new([7; 4], [9; 16]);
+    let (id, digest) = (token.id, token.digest());
+    b.change(RightsChange::MakeToken {
+        id,
+        digest,
+        rights: Rights::ALL,
+        lifetime_s: 2 * 86_400,
+        max_nodes: 0,
+    });
+    assert!(named(&mut b).is_some_and(|cause| cause.contains("07070707")));
+    b.change(RightsChange::RevokeToken { id });
+    assert_eq!(named(&mut b), None);
+}
+
+#[test]
 fn a_connection_that_uses_a_token_has_its_rights_until_it_is_revoked() {
     let mut b = Bench::new();
     let [own, other] = ["own", "other"].map(|name| b.mkdir(ROOT, name));

@@ -123,9 +123,9 @@ pub(super) fn rights(state: &State, op: &RightsOp) -> Option<Change> {
     let found = match op {
         RightsOp::NewCs { host, .. } => change("make-cs").becomes(host),
         RightsOp::AddNode { new, .. } => change("auth-node").named(&new.name),
-        RightsOp::Change(RightsChange::MakeToken { id, rights, .. }) => {
-            change("make-token").named(id).becomes(text(*rights))
-        }
+        RightsOp::Change(
+            RightsChange::MakeToken { id, rights, .. } | RightsChange::IssueToken { id, rights, .. },
+        ) => change("make-token").named(id).becomes(text(*rights)),
         RightsOp::Change(RightsChange::RevokeToken { id }) => {
             let old = table.tokens().find(|token| token.id == *id).map(|token| text(token.rights));
             change("revoke-token").named(id).may_have_been(old)
@@ -137,6 +137,7 @@ pub(super) fn rights(state: &State, op: &RightsOp) -> Option<Change> {
         RightsOp::Change(RightsChange::SetPassword { rights }) => {
             change("set-role").named("password").was(text(table.password_rights())).becomes(text(*rights))
         }
+        RightsOp::Change(RightsChange::FinishJoin { node }) => change("join").named(format!("node {node}")),
         RightsOp::OpenSession { .. } | RightsOp::Owners { .. } => return None,
     };
     Some(found)
