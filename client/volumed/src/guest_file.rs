@@ -7,6 +7,8 @@ use crate::error::{Result, at};
 use client::owner::{Generation, OwnershipState};
 use shards::process::Process;
 use shards::text::none_if_missing;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
@@ -55,6 +57,15 @@ impl fmt::Display for GuestFile {
             .iter()
             .try_for_each(|(process, ownership)| writeln!(f, "{process} {}", ownership_text(*ownership)))
     }
+}
+
+/// The path that stands for a TCP port as its `SOCKET`. Each network namespace has ports of its own.
+pub(crate) fn name_of_port(port: SocketAddr) -> Result<PathBuf> {
+    let of_user = std::env::var_os("XDG_RUNTIME_DIR").filter(|_| !nix::unistd::geteuid().is_root());
+    let dir = of_user.map_or_else(|| "/run".into(), PathBuf::from).join("pstorage/nbd");
+    shards::host::create_public_dir(&dir)?;
+    let network = Path::new("/proc/self/ns/net");
+    Ok(dir.join(format!("{port}@{}", network.metadata().map_err(at(network))?.ino())))
 }
 
 fn path_of(socket: &Path) -> PathBuf {

@@ -51,7 +51,7 @@ pub(crate) enum Role {
 
 struct Connection {
     socket: Arc<OwnedFd>,
-    /// `None` for TCP, and for a process that this PID namespace does not show.
+    /// `None` for a process that this one can't see, as in another PID namespace.
     process: Option<Process>,
     role: Role,
 }
@@ -91,6 +91,11 @@ impl Users {
     }
 }
 
+/// The process at the other end of a Unix socket.
+pub(crate) fn peer_process(socket: &impl AsFd) -> Option<Process> {
+    Process::running(Pid::from_raw(getsockopt(socket, PeerCredentials).ok()?.pid()))
+}
+
 fn unix_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
@@ -98,7 +103,7 @@ fn unix_s() -> u64 {
 /// What the file shows. The keeper's thread changes the ownership state, so this has a lock of its own.
 #[derive(Default)]
 struct Stored {
-    /// `None` for TCP, and after the stop: the file may then be another server's.
+    /// `None` after the stop: the file may then be another server's.
     socket: Option<PathBuf>,
     others: GuestFile,
     guest: Vec<Process>,
@@ -275,9 +280,8 @@ impl Guests {
             .any(|connection| connection.role == Role::Fenced && !is_closed(&connection.socket))
     }
 
-    pub fn admit(self: &Arc<Self>, socket: &impl AsFd) -> Result<Admission<'_>> {
-        let peer = getsockopt(socket, PeerCredentials).ok();
-        let process = peer.and_then(|peer| Process::running(Pid::from_raw(peer.pid())));
+    /// `process`: the one at the other end of the socket, if it is known.
+    pub fn admit(self: &Arc<Self>, socket: &impl AsFd, process: Option<Process>) -> Result<Admission<'_>> {
         let socket = Arc::new(socket.as_fd().try_clone_to_owned()?);
         let began = Instant::now();
         loop {

@@ -4,8 +4,10 @@ use crate::error::{Error, Result, at};
 use crate::frontend::Frontend;
 use crate::spawn;
 use nix::sys::socket::{Shutdown, shutdown};
+use nix::unistd::geteuid;
 use shards::faults::working_for;
 use shards::kept_connection::{KeptConnection, KeptConnections};
+use shards::ring::SocketOwner;
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -26,12 +28,13 @@ pub(crate) const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 pub(crate) enum Connection {
     /// The daemon's supervisor keeps it for the next process.
     Unix(UnixStream, Option<KeptConnection>),
-    Tcp(TcpStream),
+    Tcp(TcpStream, SocketOwner),
 }
 
 enum Socket {
     Unix(UnixListener, PathBuf),
-    Tcp(TcpListener),
+    /// With the user who may connect, beside root and this process's user.
+    Tcp(TcpListener, Option<u32>),
 }
 
 pub(crate) struct Listener {
@@ -43,7 +46,7 @@ impl AsFd for Listener {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.socket {
             Socket::Unix(listener, _) => listener.as_fd(),
-            Socket::Tcp(listener) => listener.as_fd(),
+            Socket::Tcp(listener, _) => listener.as_fd(),
         }
     }
 }
@@ -53,8 +56,9 @@ impl Listener {
         Listener { socket: Socket::Unix(listener, path.into()), is_closed: AtomicBool::new(false) }
     }
 
-    pub fn tcp(listener: TcpListener) -> Listener {
-        Listener { socket: Socket::Tcp(listener), is_closed: AtomicBool::new(false) }
+    /// Only its `owner`, root and this process's user can connect.
+    pub fn tcp(listener: TcpListener, owner: Option<u32>) -> Listener {
+        Listener { socket: Socket::Tcp(listener, owner), is_closed: AtomicBool::new(false) }
     }
 
     /// Only its `owner`, or else this process's user, can connect.
@@ -78,10 +82,15 @@ impl Listener {
                 let kept = connections.map(|all| all.add(&path.to_string_lossy(), &stream)).transpose()?;
                 Ok(Connection::Unix(stream, kept))
             }
-            Socket::Tcp(listener) => {
-                let (stream, _) = listener.accept()?;
-                stream.set_nodelay(true).map(|()| Connection::Tcp(stream))
-            }
+            Socket::Tcp(listener, owner) => loop {
+                let (stream, from) = listener.accept()?;
+                // A peer that has left already is not known.
+                let Some(peer) = SocketOwner::of_peer(&stream) else { continue };
+                if [Some(0), Some(geteuid().as_raw()), *owner].contains(&Some(peer.user)) {
+                    return stream.set_nodelay(true).map(|()| Connection::Tcp(stream, peer));
+                }
+                tracing::warn!(%from, user = peer.user, "nbd_client_refused: its user is not the --socket-owner");
+            },
         }
     }
 

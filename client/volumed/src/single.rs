@@ -2,6 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::frontend::{Frontend, Stop, keep};
+use crate::guest_file::name_of_port;
 use crate::guests::{Guests, Sharing};
 use crate::listener::Listener;
 use crate::sockets::{Protocol, SocketServer};
@@ -47,15 +48,23 @@ impl SingleDisk {
         SingleDisk::start(SocketServer { guests, protocol }, Listener::bind(socket, owner), path)
     }
 
-    /// Takes the lease of the export's `volume`, and holds it until the stop.
-    pub fn nbd(volume: Volume, export: Export, socket: NbdSocket<'_>) -> Result<SingleDisk> {
+    /// Takes the lease of the export's `volume`, and holds it until the stop. `owner`: the user who may connect.
+    pub fn nbd(
+        volume: Volume,
+        export: Export,
+        socket: NbdSocket<'_>,
+        owner: Option<u32>,
+    ) -> Result<SingleDisk> {
         let path = format!("/{}", export.offer().name);
-        let unix = if let NbdSocket::Unix(socket) = socket { Some(socket) } else { None };
-        let guests = Guests::start(keep(volume)?, unix, Sharing::Permanent, true)?;
+        let name = match &socket {
+            NbdSocket::Unix(socket) => socket.to_path_buf(),
+            NbdSocket::Tcp(listener) => name_of_port(listener.local_addr()?)?,
+        };
+        let guests = Guests::start(keep(volume)?, Some(&name), Sharing::Permanent, true)?;
         let listener =
             take_disk(&guests).map_err(|why| Error::from(why).about(&path)).and_then(|()| match socket {
-                NbdSocket::Unix(socket) => Listener::bind(socket, None),
-                NbdSocket::Tcp(listener) => Ok(Listener::tcp(listener)),
+                NbdSocket::Unix(socket) => Listener::bind(socket, owner),
+                NbdSocket::Tcp(listener) => Ok(Listener::tcp(listener, owner)),
             });
         let protocol =
             Protocol::Nbd { export: Arc::new(export.for_reconnecting_clients()), allows_resize: true };

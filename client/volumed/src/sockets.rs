@@ -2,13 +2,14 @@
 
 use crate::error::Result;
 use crate::frontend::{Frontend, GuestTrouble, Stop};
-use crate::guests::{Guests, Role};
+use crate::guests::{Guests, Role, peer_process};
 use crate::listener::Connection;
 use client::nbd::server::Stream;
 use client::nbd::{Access, Export};
 use client::owner::OwnershipState;
 use shards::descriptors::is_peer_privileged;
 use shards::kept_connection::KeptConnection;
+use shards::process::Process;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,9 +37,10 @@ impl SocketServer {
         export: &Arc<Export>,
         allows_resize: bool,
         stream: impl Stream,
+        process: Option<Process>,
         kept: Option<&mut KeptConnection>,
     ) -> Result {
-        let mut admission = self.guests.admit(&stream)?;
+        let mut admission = self.guests.admit(&stream, process)?;
         if !admission.await_disk() {
             return Ok(());
         }
@@ -71,20 +73,21 @@ impl Frontend for SocketServer {
     fn serve(&self, connection: Connection) -> Result {
         match (&self.protocol, connection) {
             (Protocol::Nbd { export, allows_resize }, Connection::Unix(stream, mut kept)) => {
-                self.serve_nbd(export, *allows_resize, stream, kept.as_mut())
+                let process = peer_process(&stream);
+                self.serve_nbd(export, *allows_resize, stream, process, kept.as_mut())
             }
-            (Protocol::Nbd { export, allows_resize }, Connection::Tcp(stream)) => {
-                self.serve_nbd(export, *allows_resize, stream, None)
+            (Protocol::Nbd { export, allows_resize }, Connection::Tcp(stream, peer)) => {
+                self.serve_nbd(export, *allows_resize, stream, peer.process(), None)
             }
             (Protocol::VhostUser(server), Connection::Unix(stream, kept)) => {
                 server.serve(stream, kept, |socket| {
-                    let admission = self.guests.admit(socket)?;
+                    let admission = self.guests.admit(socket, peer_process(socket))?;
                     admission.served();
                     self.guests.kept.wait_until_idle(PROTECT_WITHIN);
                     Ok(admission)
                 })
             }
-            (Protocol::VhostUser(_), Connection::Tcp(_)) => unreachable!("vhost-user needs a Unix socket"),
+            (Protocol::VhostUser(_), Connection::Tcp(..)) => unreachable!("vhost-user needs a Unix socket"),
         }
     }
 

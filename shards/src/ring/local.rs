@@ -140,7 +140,7 @@ fn owner_in_table(at: SocketAddr) -> Option<u32> {
 }
 
 /// An address in the format of /proc/net: 32-bit words in native byte order.
-fn hex(octets: &[u8]) -> String {
+pub(super) fn hex(octets: &[u8]) -> String {
     let words = octets.as_chunks::<4>().0.iter();
     words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect()
 }

@@ -27,6 +27,7 @@ mod read_batches;
 mod receive;
 mod scheduling;
 mod send;
+mod tcp_peer;
 mod traffic;
 mod world;
 mod zero_copy;
@@ -38,6 +39,7 @@ use mailbox::{Post, Shared};
 pub use net::set_low_water;
 use queues::Queues;
 use read_batches::ReadBatches;
+pub use tcp_peer::SocketOwner;
 pub use traffic::report_traffic;
 use world::{World, monotonic_ns};
 

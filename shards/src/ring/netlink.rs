@@ -1,6 +1,7 @@
 //! Asks the kernel about one address or one socket. Each question is a lookup, so its cost does not grow with the host's
 //! interfaces or connections, and the answer is never out of date.
 
+use super::tcp_peer::SocketOwner;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -26,20 +27,39 @@ pub(super) fn is_routed_here(ip: IpAddr) -> bool {
 
 /// The user who listens on exactly this TCP address and port. `None` also if the kernel lacks the module `tcp_diag`.
 pub(super) fn listening_user(at: SocketAddr) -> Option<u32> {
-    let (family, mut address) = family_and_octets(at.ip());
-    address.resize(16, 0);
-    // `struct inet_diag_req_v2`, with no peer, no interface and no cookie.
-    let mut question = vec![family, libc::IPPROTO_TCP as u8, 0, 0];
-    question.extend((1u32 << TCP_LISTEN).to_ne_bytes());
+    // The kernel also finds a socket that listens on all addresses.
+    let (found, owner) = find_socket(at, None)?;
+    let family = family_and_octets(at.ip()).0;
+    (found[..2] == [family, TCP_LISTEN] && found[8..24] == padded(at.ip())).then_some(owner.user)
+}
+
+/// The owner of the TCP socket at `at` that is connected to `peer`. `None` also if the kernel lacks the module `tcp_diag`.
+pub(super) fn connected_owner(at: SocketAddr, peer: SocketAddr) -> Option<SocketOwner> {
+    // Without such a socket, the kernel finds one that listens there.
+    find_socket(at, Some(peer)).filter(|(found, _)| found[1] != TCP_LISTEN).map(|(_, owner)| owner)
+}
+
+/// A socket's `struct inet_diag_msg`, and the owner that it names.
+fn find_socket(at: SocketAddr, peer: Option<SocketAddr>) -> Option<(Vec<u8>, SocketOwner)> {
+    // `struct inet_diag_req_v2`, with all states, no interface and no cookie.
+    let mut question = vec![family_and_octets(at.ip()).0, libc::IPPROTO_TCP as u8, 0, 0];
+    question.extend([0xff; 4]);
     question.extend(at.port().to_be_bytes());
-    question.extend([0; 2]);
-    question.extend(&address);
-    question.extend([0; 20]);
+    question.extend(peer.map_or(0, |peer| peer.port()).to_be_bytes());
+    question.extend(padded(at.ip()));
+    question.extend(peer.map_or([0; 16], |peer| padded(peer.ip())));
+    question.extend([0; 4]);
     question.extend([0xff; 8]);
-    // `struct inet_diag_msg`. The kernel also finds a socket that listens on all addresses.
     let found = ask(SockProtocol::NetlinkSockDiag, SOCK_DIAG_BY_FAMILY, &question, SOCK_DIAG_BY_FAMILY)?;
-    let user = u32::from_ne_bytes(*found.get(64..)?.first_chunk()?);
-    (found[..2] == [family, TCP_LISTEN] && found[8..24] == address).then_some(user)
+    let word = |at: usize| Some(u32::from_ne_bytes(*found.get(at..)?.first_chunk()?));
+    let owner = SocketOwner { user: word(64)?, inode: word(68)? };
+    Some((found, owner))
+}
+
+fn padded(ip: IpAddr) -> [u8; 16] {
+    let (octets, mut padded) = (family_and_octets(ip).1, [0; 16]);
+    padded[..octets.len()].copy_from_slice(&octets);
+    padded
 }
 
 fn family_and_octets(ip: IpAddr) -> (u8, Vec<u8>) {

@@ -1,12 +1,14 @@
 //! `pstorage nbd` with qemu's own tools: a virtual machine's disk without a mount, while chunk servers die.
 
 use crate::common::{
-    Cluster, Ended, Running, descriptors_of, pattern, programs, run_command, skipped, wait_until,
+    Cluster, Ended, Running, descriptors_of, free_ports, pattern, programs, run_command, skipped, wait_until,
 };
 use pstorage_tests::debian::{Debian, wait_for_process};
 use std::fs;
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -342,4 +344,69 @@ fn large_reads_are_right_when_a_chunk_server_is_killed() {
     clients.iter_mut().for_each(LargeReads::ask);
     c.kill("cs1");
     exports.iter().zip(&mut clients).for_each(|(export, client)| export.verify(client));
+}
+
+/// `pstorage nbd` on a port, once it greets its clients.
+fn serve_port(c: &Cluster, port: u16, more: &[&str]) -> Running {
+    let (etc, address) = (c.dir.path("etc"), format!("127.0.0.1:{port}"));
+    let nbd = ["-c", "local", "--etc", &etc, "nbd", "/vm.raw", "--create", "1M", "--listen", &address];
+    let served = Running::start("pstorage", &[&nbd[..], more].concat());
+    wait_for_process(served.0.id(), "the greeting", TIMEOUT, || is_greeted(port, None));
+    served
+}
+
+/// Whether another process gets the greeting.
+fn is_greeted(port: u16, user: Option<u32>) -> bool {
+    let mut client = Command::new("bash");
+    client.args(["-c", &format!("head -c 8 </dev/tcp/127.0.0.1/{port}")]).current_dir("/");
+    user.into_iter().for_each(|user| _ = client.uid(user));
+    run_command(&mut client).text == "NBDMAGIC"
+}
+
+#[test]
+fn a_port_admits_only_the_users_that_a_socket_would() {
+    const NOBODY: u32 = 65534;
+    if !nix::unistd::geteuid().is_root() {
+        return skipped("only root can connect as another user");
+    }
+    let c = Cluster::new("nbd-users");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
+    for (owner, expected) in [(&[][..], [false, false]), (&["--socket-owner", "nobody"], [true, false])] {
+        let port = free_ports();
+        let mut served = serve_port(&c, port, owner);
+        assert_eq!([NOBODY, 4711].map(|user| is_greeted(port, Some(user))), expected, "{owner:?}");
+        served.signal("-TERM");
+        served.0.wait().expect("it ends");
+    }
+}
+
+#[test]
+fn a_client_of_a_port_does_not_continue_on_a_disk_that_was_rolled_back_while_the_server_was_away() {
+    let c = Cluster::new("nbd-port");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
+    let port = free_ports();
+    // Connects and writes a sector. Returns the connection, and the error of the write.
+    let write = || {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
+        stream.write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").expect("sent");
+        stream.read_exact(&mut [0; 18 + 10]).expect("the greeting and the export");
+        let words = [0x2560_9513, 1, 0, 0, 0, 0, 512].map(u32::to_be_bytes);
+        stream.write_all(&[words.as_flattened(), &[7; 512]].concat()).expect("sent");
+        let mut reply = [0; 16];
+        stream.read_exact(&mut reply).expect("a reply");
+        (stream, i32::from(reply[7]))
+    };
+    for restart in 0..2 {
+        let mut served = serve_port(&c, port, &[]);
+        let (_connection, error) = write();
+        assert_eq!(error, 0, "an unchanged disk");
+        c.admin(&["snapshot", "create", "/vm.raw", &format!("s{restart}")]);
+        served.signal("-TERM");
+        served.0.wait().expect("it ends");
+    }
+    wait_until("the rollback", 3 * TIMEOUT, || {
+        c.try_admin(&["snapshot", "rollback", "/vm.raw", "s0", "--yes"]).code == 0
+    });
+    let _served = serve_port(&c, port, &[]);
+    assert_eq!(write().1, libc::EIO);
 }

@@ -1,6 +1,7 @@
 //! `nbd`: a file of the cluster as a block device for qemu and others, without a mount.
 
 use super::snapshot::reference;
+use super::vhost::user_id;
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::nbd::Export;
@@ -24,9 +25,13 @@ pub struct Arguments {
     /// Listen on this Unix socket (mode 0600).
     #[arg(long, value_name = "PATH", required_unless_present = "listen")]
     socket: Option<PathBuf>,
-    /// Listen on this address of the loopback interface, such as 127.0.0.1:10809: NBD has no authentication.
+    /// Listen on this address of the loopback interface, such as 127.0.0.1:10809. As with a socket, other users
+    /// than root and this one are refused.
     #[arg(long, value_name = "IP:PORT", conflicts_with = "socket", value_parser = shards::input::address_with_port)]
     listen: Option<SocketAddr>,
+    /// Give the socket or the port to this user, such as libvirt-qemu.
+    #[arg(long, value_name = "USER", conflicts_with = "resize")]
+    socket_owner: Option<String>,
     /// Create the file with this size if it does not exist.
     #[arg(long, value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1), conflicts_with = "read_only",
           allow_hyphen_values = true)]
@@ -69,6 +74,7 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     shards::host::join_io_path();
     let termination = Termination::watch();
     let name = context.cluster()?;
+    let owner = arguments.socket_owner.as_deref().map(user_id).transpose()?;
     check_listening(arguments)?;
     let cluster = connect(context, arguments.timeout_s, OnNoSpace::Fail, "nbd")?;
     termination.defer();
@@ -92,7 +98,7 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
         added.map_err(|e| format!("--bitmap {old}: {e}"))?;
     }
     let (socket, uri) = socket_of(arguments, path)?;
-    let disk = SingleDisk::nbd(volume.clone(), export, socket)?;
+    let disk = SingleDisk::nbd(volume.clone(), export, socket, owner)?;
     announce_disk(context, name, path, volume.size(), read_only, &uri);
     termination.wait();
     disk.stop(cluster).map_err(failed)
