@@ -337,6 +337,10 @@ pub enum Call {
         directory: FileId,
         done: Done<()>,
     },
+    /// `Sync` of all files, and `SyncNames` of all directories.
+    SyncAll {
+        done: Done<()>,
+    },
     /// Zeroes a range, durably, and drops the chunks that this empties. `keep_size`: does not grow the file.
     Zero {
         file: FileId,
@@ -539,6 +543,7 @@ impl std::fmt::Debug for Call {
             Call::Flush { .. } => "Flush",
             Call::Sync { .. } => "Sync",
             Call::SyncNames { .. } => "SyncNames",
+            Call::SyncAll { .. } => "SyncAll",
             Call::Zero { .. } => "Zero",
             Call::Reserve { .. } => "Reserve",
             Call::DropPrivileges { .. } => "DropPrivileges",

@@ -81,6 +81,7 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Flush { file, done } => serve(cx, sync::Flush { file }, done),
         Call::Sync { file, done } => serve(cx, sync::Sync::new(file), done),
         Call::SyncNames { directory, done } => serve(cx, delegate::SyncNames { directory }, done),
+        Call::SyncAll { done } => serve(cx, sync::SyncAll::default(), done),
         Call::Zero { file, offset, len, keep_size, done } => {
             serve(cx, write::Discard { file, offset, len, keep_size, chunks: Emptied::Dropped }, done)
         }
@@ -179,6 +180,7 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         | Call::Flush { done, .. }
         | Call::Sync { done, .. }
         | Call::SyncNames { done, .. }
+        | Call::SyncAll { done }
         | Call::Zero { done, .. }
         | Call::Reserve { done, .. }
         | Call::DropPrivileges { done, .. } => done(Err(why)),

@@ -114,6 +114,8 @@ pub fn negotiate(config: &mut KernelConfig) {
         // These are decided among all hosts.
         InitFlags::FUSE_FLOCK_LOCKS,
         InitFlags::FUSE_POSIX_LOCKS,
+        // `sync` and `syncfs` wait for the write-back of mapped pages, and then tell the mount.
+        InitFlags::FUSE_HAS_SYNCFS,
     ];
     // Shared mappings of files that are open with O_DIRECT. Before Linux 6.9 they exclude parallel direct writes, which
     // matter more; some kernels crash with both.
@@ -257,6 +259,7 @@ impl PstorageFs {
                 reply.ok();
             }
             op::FSYNCDIR => self.send(Call::SyncNames { directory: file, done: wait(self, reply, Success) }),
+            op::SYNCFS => self.send(Call::SyncAll { done: wait(self, reply, Success) }),
             op::SETXATTR => xattr::set(self, reply, body)?,
             op::GETXATTR => {
                 let (len, _) = (body.u32()?, body.u32()?);

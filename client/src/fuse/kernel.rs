@@ -53,7 +53,7 @@ flags! {
     FUSE_BIG_WRITES = 5, FUSE_DONT_MASK = 6, FUSE_FLOCK_LOCKS = 10, FUSE_DO_READDIRPLUS = 13,
     FUSE_ASYNC_DIO = 15, FUSE_PARALLEL_DIROPS = 18, FUSE_POSIX_ACL = 20, FUSE_MAX_PAGES = 22, FUSE_CACHE_SYMLINKS = 23,
     FUSE_HANDLE_KILLPRIV_V2 = 28, FUSE_SETXATTR_EXT = 29, FUSE_INIT_EXT = 30,
-    FUSE_DIRECT_IO_ALLOW_MMAP = 36, FUSE_HAS_RESEND = 39
+    FUSE_DIRECT_IO_ALLOW_MMAP = 36, FUSE_HAS_RESEND = 39, FUSE_HAS_SYNCFS = 44
 }
 
 flags! {
@@ -258,5 +258,10 @@ mod tests {
         let words: Vec<u32> = std::iter::from_fn(|| body.u32()).collect();
         assert_eq!((words.len(), &words[..4]), (16, &[7, 40, 9, 1 << 15][..]));
         assert_eq!((words[5], words[8]), (1 << 20, 1 << 4));
+    }
+
+    #[test]
+    fn syncfs_is_asked_for_where_it_is_offered() {
+        assert_eq!(KernelConfig::negotiated(Version(7, 47), 0b111 << 43).flags().bits(), 1 << 44);
     }
 }

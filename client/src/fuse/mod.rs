@@ -185,7 +185,7 @@ pub(crate) fn serve(
     for device in &connection.devices {
         fcntl(device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     }
-    // `sync` and `syncfs` can rely only on names that are durable already.
+    // With most kernels, `sync` and `syncfs` can rely only on names that are durable already.
     let mut options = options.clone();
     options.mount_options.extend((!options.writes_back).then_some(MountOption::DirSync));
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()), takeover_log.clone());

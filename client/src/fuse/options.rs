@@ -53,8 +53,8 @@ pub struct MountOptions {
     /// `subdir=PATH`, `--subdir PATH`: the directory of the cluster that is mounted. It only names the mount's source;
     /// [`crate::ClientCore::with_root`] confines the client to it.
     pub subdirectory: Option<String>,
-    /// `writeback`: buffered writes, new files and removals are acknowledged before they are durable, and `sync` and
-    /// `syncfs` do not wait for them.
+    /// `writeback`: buffered writes, new files and removals are acknowledged before they are durable. `sync` and
+    /// `syncfs` wait for them only if the kernel offers `FUSE_HAS_SYNCFS`.
     pub writes_back: bool,
     /// `lanes=N`: threads that serve the kernel; see [`MountOptions::lane_count`].
     pub lanes: Option<usize>,

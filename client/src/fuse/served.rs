@@ -191,7 +191,7 @@ impl Served {
         let (_owner, flags) = (body.u64()?, body.u32()? as i32);
         let (file, data) = (FileId(head.node), self.payload(len as usize)?);
         let (mut how, appends) = (write_how(write_flags, flags), flags & libc::O_APPEND != 0);
-        // The kernel tells the mount nothing of `sync` and `syncfs`, so they can rely only on what is durable already.
+        // Most kernels tell the mount nothing of `sync` and `syncfs`, so they can rely only on what is durable already.
         how.sync |= how.may_wait && !self.writes_back;
         if how.may_wait || appends {
             self.peers.wait_for_turn(head.unique);

@@ -114,6 +114,12 @@ impl Delegations {
         self.held.keys().copied().collect()
     }
 
+    /// The directories with names that are not durable yet, or have failed.
+    pub fn unsynced_directories(&self) -> Vec<FileId> {
+        let pending = self.held.iter().filter(|(_, held)| !held.is_entered()).map(|(directory, _)| directory);
+        pending.chain(self.failed.keys()).copied().collect()
+    }
+
     pub fn idle_directories(&self, now: Timestamp) -> Vec<FileId> {
         self.held
             .iter()

@@ -194,6 +194,7 @@ kinds! {
     sync::Extend "extend" file,
     sync::Flush "flush" file,
     sync::Sync "sync" file,
+    sync::SyncAll "sync-all",
     sync::TellWritten "tell-written" file,
     takeover::Adopt "adopt-session",
     takeover::SaveAll "save-files",

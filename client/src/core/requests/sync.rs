@@ -95,6 +95,59 @@ impl Kind for Sync {
     }
 }
 
+/// `syncfs`: syncs the files and directories that had acknowledged changes outstanding at its start, and reports the first
+/// failure. Later changes do not prolong it.
+#[derive(Default)]
+pub struct SyncAll {
+    files: Vec<FileId>,
+    directories: Vec<FileId>,
+    failure: Option<ClientError>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum SyncAllWait {
+    Directory,
+    File,
+}
+
+impl SyncAll {
+    fn sync_next(&mut self, cx: &mut Context, task: &Task) -> Step<SyncAllWait> {
+        if let Some(directory) = self.directories.pop() {
+            return task.call(cx, delegate::SyncNames { directory }, SyncAllWait::Directory);
+        }
+        // A file is released only when its data is durable.
+        match std::iter::from_fn(|| self.files.pop())
+            .find(|file| cx.files.is(*file, |f| !f.lease().is_releasing()))
+        {
+            Some(file) => task.call(cx, Sync::new(file), SyncAllWait::File),
+            None => self.failure.take().map_or_else(|| done(()), Err),
+        }
+    }
+}
+
+impl Kind for SyncAll {
+    type Wait = SyncAllWait;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        self.directories = cx.delegations.unsynced_directories();
+        self.files =
+            cx.files.ids(|f| !f.writeback.is_empty() || f.size.is_dirty() || f.writeback.failure().is_some());
+        // All data is sent at once, although the files are awaited one after the other.
+        for &file in &self.files {
+            if cx.files.usable(file).is_ok() {
+                write::write_gathered(cx, file);
+            }
+        }
+        self.sync_next(cx, task)
+    }
+
+    fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+        self.failure = self.failure.take().or(ended.status().err());
+        self.sync_next(cx, task)
+    }
+}
+
 /// A program closes a file, which others may still have open. It need not wait if the MDS does not know the file yet: other
 /// hosts see the file only when it is complete.
 pub struct Flush {

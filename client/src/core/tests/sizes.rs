@@ -267,3 +267,16 @@ fn a_size_from_before_a_loss_is_not_committed_under_the_next_lease() {
     });
     assert_eq!(sizes, [(0, false); 2]);
 }
+
+#[test]
+fn a_sync_of_everything_waits_for_what_was_acknowledged_and_reports_a_failure() {
+    for (answer, succeeds) in [(Ok(MdsReply::Done), true), (refusal(Status::NoSpace), false)] {
+        let mut rig = Rig::with_open_file(LeaseMode::Write, opened(1));
+        assert_eq!(rig.call(|done| Call::SyncAll { done }).succeeded(), Some(true));
+        rig.grow_to(100);
+        let synced = rig.call(|done| Call::SyncAll { done });
+        assert_eq!((synced.succeeded(), rig.asked_names()), (None, vec!["Extend"]));
+        rig.answer(answer);
+        assert_eq!(synced.succeeded(), Some(succeeds));
+    }
+}
