@@ -390,7 +390,7 @@ pub enum CsCommand {
     },
     NewChunks(Box<NewChunks>),
     /// Leases of fenced hosts, which no later revocations displace. With these, the shard has the leases of all
-    /// fences up to the number `fence`.
+    /// fences up to the number `fence`. The master also sends it without leases, to learn that earlier commands have arrived.
     RevokeFenced {
         leases: Vec<LeaseId>,
         fence: u64,

@@ -499,6 +499,8 @@ pub enum MdsRequest {
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
 /// Most files in one [`MdsRequest::Writing`].
 pub const MAX_WRITING_FILES: usize = 1024;
+/// The master remembers this many answers to the changes of a session: those with the highest request numbers.
+pub const MOST_ANSWERS: usize = 512;
 
 impl MdsRequest {
     /// Not generic, so that the programs share one copy of the validator.

@@ -97,6 +97,7 @@ impl Master {
         self.check_new_master(request, deadline, cx)?;
         self.check_preconditions(requester, request, cx)?;
         self.check_old_guests(request, cx)?;
+        self.check_late_writes(request, cx)?;
 
         // Last, because a writer's queue position is granted for the next log entry.
         self.check_holders(request, deadline, cx)
@@ -154,6 +155,31 @@ impl Master {
         let fenced_for = Duration::from_millis(cx.wall_ms().abs_diff(fence.since_ms));
         let is_early = fenced_for.min(cx.now().since(self.since)) < GUESTS_REPORTED_AFTER;
         if is_early { wait(Wait::Tick) } else { Ok(()) }
+    }
+
+    /// A file whose writer's session has expired is opened or cloned only when that writer can't change it any more. A writer
+    /// that resumes its own lease repeats its unanswered writes, so it need not wait.
+    fn check_late_writes(&mut self, request: &MdsRequest, cx: &Context<'_>) -> Verdict {
+        let file = match request {
+            MdsRequest::Open { mode: LeaseMode::Look, .. } => return Ok(()), // It may return as one to read.
+            MdsRequest::Open { file, reclaim: LeaseId(0), .. } | MdsRequest::Clone { file, .. } => *file,
+            MdsRequest::Create { parent, name, open: true, exclusive: false, .. } => {
+                let Ok(existing) = cx.state.lookup(*parent, name) else { return Ok(()) };
+                existing.file
+            }
+            _ => return Ok(()),
+        };
+        let namespace = cx.state.namespace();
+        let lease = namespace.last_writer(file);
+        if self.expiries.is_pending(lease) {
+            self.expiries.settle(&self.fencing, &self.registry, cx.state, cx.now());
+        }
+        // The end of its session would be ahead of this request in the log.
+        let expires = namespace
+            .leases_of_file(file)
+            .iter()
+            .any(|held| held.id == lease && self.sessions.is_ending(held.client));
+        if expires || self.expiries.is_pending(lease) { wait(Wait::Tick) } else { Ok(()) }
     }
 
     /// The checks that only one kind of request has.

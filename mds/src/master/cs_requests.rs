@@ -135,6 +135,9 @@ impl Master {
             }
             CsRequest::MetricsPort(port) => self.targets.server_reports(cs, port, &self.registry, cx.state),
             CsRequest::ReplicaWrites { bytes } => self.replica_writes.report((cs, shard), bytes, cx.now()),
+            CsRequest::FenceKnown { fence } if fence >= super::clients::hosts::FIRST_EXPIRY => {
+                self.expiries.confirm(requester.conn, fence)
+            }
             CsRequest::FenceKnown { fence } => self.fencing.confirm(requester.conn, fence),
             CsRequest::Drives(report) => super::servers::drives::on_report(requester, cs, *report, cx),
             CsRequest::ScrubOverdue { age_s } => {
@@ -247,6 +250,7 @@ impl Master {
         let revoked = cx.state.leases().revoked();
         let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(requester, &CsReply::Registered { silence_timeout_ms, revoked });
+        self.expiries.ask(&mut std::iter::once(requester.conn), cx);
         self.targets.tell_server(r.cs, r.shard, &self.registry, cx);
         self.recovery.tell_membership(Some(requester.conn), &self.registry, cx);
         super::chunks::salvage::fence(requester.conn, r.cs, &self.registry, cx);

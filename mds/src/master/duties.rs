@@ -27,6 +27,7 @@ impl Master {
             return;
         }
         self.fencing.tick(&self.registry, cx);
+        self.expiries.settle(&self.fencing, &self.registry, cx.state, cx.now());
         self.topology.tick(self.registry.servers(cx));
         self.position_keeper.tick(self.registry.servers(cx), cx);
         self.keep_silence_timeout(cx);

@@ -95,6 +95,7 @@ pub struct Master {
     evacuations: Evacuations,
     stop_grants: clients::hosts::StopGrants,
     fencing: clients::hosts::Fencing,
+    expiries: clients::hosts::Expiries,
     fence_requests: clients::hosts::FenceRequests,
     removals: chunks::removal::Removals,
     quorum: Quorum,
@@ -187,6 +188,7 @@ impl Master {
         let clients = cx.state.leases().clients().into_iter().map(|c| c.client);
         self.sessions = Sessions::new(clients, now, cx.state.cluster().believed_timeout());
         self.fencing = clients::hosts::Fencing::new(cx.state, now);
+        self.expiries = clients::hosts::Expiries::new(&mut self.fencing, cx.state, now);
         self.registry = CsRegistry::new(now);
         self.topology.invalidate();
         let shards =
@@ -276,7 +278,8 @@ impl Master {
         self.fence_requests.disconnected(conn);
         if let Peer::CsShard { cs, .. } = peer {
             self.archive.disconnected(cs, conn, cx.now());
-            self.fencing.shard_left(conn, cx.state, cx.now());
+            self.fencing.shard_left(conn, &self.registry, cx.state, cx.now());
+            self.expiries.shard_left(conn);
         }
         if matches!(peer, Peer::CsShard { .. })
             && let Some(cs) = self.registry.disconnected(conn, cx.now())

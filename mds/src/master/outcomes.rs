@@ -86,7 +86,15 @@ impl Master {
             Effect::RevokeLeases { leases } => Some(leases),
             _ => None,
         });
-        leases::revoke(&revoked.flatten().copied().collect::<Vec<_>>(), &self.sessions, &self.registry, cx);
+        let revoked: Vec<_> = revoked.flatten().copied().collect();
+        leases::revoke(&revoked, &self.sessions, &self.registry, cx);
+        let expired = revoked.iter().filter(|(_, client)| self.sessions.is_ending(*client));
+        self.expiries.begin(
+            expired.map(|(lease, _)| *lease).collect(),
+            &mut self.fencing,
+            &self.registry,
+            cx,
+        );
         // In one go too: a client may have removed many files.
         let mut deleted: BTreeMap<CsId, Vec<ChunkId>> = BTreeMap::new();
         for effect in outcome.effects {

@@ -303,6 +303,10 @@ pub enum Mutant {
     ForgetStopGrants,
     /// A fence is complete although a chunk server that is cut off still accepts writes.
     FenceIgnoresSilentServers,
+    /// A file whose lease has expired is opened although a chunk server that is cut off still accepts the old writes.
+    ExpiryIgnoresSilentServers,
+    /// A client sends and repeats changes without regard to how many answers the master remembers.
+    ChangesOutrunAnswers,
     /// A fenced host gets new sessions.
     FencedHostOpensSessions,
     /// A master that was suspended answers chunk servers before the quorum has confirmed it.

@@ -1,4 +1,5 @@
 //! Scenarios in which the host of a writer is fenced. Once the fence is complete, no write of that host may take effect.
+//! The same holds once another client has opened a file whose lease has expired.
 
 use super::plan::Place::{Client, Cs, Mds};
 use super::stage::Stage;
@@ -120,5 +121,60 @@ pub fn fenced_host_returns(seed: u64) -> Result<(), String> {
     let open = |done| Call::Open { file: stage.file, mode: LeaseMode::Write, done };
     stage.cluster.client_does(stage.user, "the first open after the fence", open)?;
     stage.write(0..1, 3)?;
+    stage.finish()
+}
+
+/// Waits until the session of the first client has expired.
+fn await_expiry(stage: &mut Stage) -> Result<(), String> {
+    for _ in 0..300 {
+        if stage.cluster.stat()?.clients.iter().all(|client| client.host != HOST) {
+            return Ok(());
+        }
+        stage.wait_ms(100)?;
+    }
+    Err("the session does not expire".into())
+}
+
+/// A write is stuck on its way to the primary, which loses the master shortly before the writer's lease expires. The write
+/// arrives when a reader has the file. In some runs the master changes in between.
+pub fn lease_expires_unknown_to_primary(seed: u64) -> Result<(), String> {
+    let mut stage = stage_with_writer(seed)?;
+    let primary = Cs(stage.replicas()?[0]);
+    let [writer_ip, primary_ip] = [Client(0), primary].map(|place| stage.cluster.ip(place));
+    stage.cluster.world.speeds.tcp_patience = (Duration::from_secs(60), Duration::from_secs(90));
+    stage.isolate(Client(0));
+    stage.begin_write(0..1, 2)?;
+    stage.cluster.crash(Client(0), CrashKind::Process);
+    stage.wait_ms(17_500)?;
+    stage.cut(primary, (0..3).map(Mds));
+    await_expiry(&mut stage)?;
+    if seed % 2 == 1 {
+        stage.cluster.restart_master()?;
+    }
+    stage.open(stage.cluster.admin, LeaseMode::Read)?;
+    stage.cluster.world.heal(writer_ip, primary_ip);
+    stage.wait_ms(2500)?;
+    stage.finish()
+}
+
+/// The writer fails alone, or together with a chunk server. Its file is free as soon as its session has expired.
+pub fn lease_of_dead_host_expires(seed: u64) -> Result<(), String> {
+    let mut stage = stage_with_writer(seed)?;
+    stage.cluster.configure("mds.lease.timeout", 10_000)?;
+    stage.wait_ms(15_000)?;
+    stage.isolate(Client(0));
+    if seed % 2 == 1 {
+        let server = Cs(stage.replicas()?[seed as usize / 2 % 3]);
+        stage.isolate(server);
+    }
+    stage.cluster.crash(Client(0), CrashKind::Power);
+    await_expiry(&mut stage)?;
+    let (file, admin) = (stage.file, stage.cluster.admin);
+    let opened =
+        stage.cluster.wait_for("the open after the expiry", Duration::from_millis(200), |world, done| {
+            world.message::<ClientCore>(admin, Call::Open { file, mode: LeaseMode::Write, done });
+        })?;
+    opened.map_err(|why| why.to_string())?;
+    stage.user = admin;
     stage.finish()
 }

@@ -212,3 +212,29 @@ pub fn client_dies_after_a_sync_of_names(seed: u64) -> Result<(), String> {
         cluster.admin("a synced name", |done| Call::Lookup { parent, name, done }).map(drop)
     })
 }
+
+/// The master carries out more changes of a client than it remembers, and fails before an answer has arrived.
+pub fn answers_to_many_changes_are_lost(seed: u64) -> Result<(), String> {
+    const CHANGES: usize = wire::mds_api::MOST_ANSWERS + 100;
+    let mut stage = Stage::with_one_chunk(seed)?;
+    stage.cluster.configure("mds.lease.timeout", 20_000)?;
+    stage.wait_ms(1000)?;
+    let master = stage.cluster.master().ok_or("no master")?;
+    let [from, to] = [Mds(master), Client(0)].map(|place| stage.cluster.ip(place));
+    stage.cluster.world.cut_one_way(from, to);
+    let (tell, results) = std::sync::mpsc::channel();
+    for name in (0..CHANGES).map(|n| format!("once-{n}")) {
+        let (kind, target, tell) = (wire::mds_api::FileKind::Directory, String::new(), tell.clone());
+        let done = Box::new(move |result| drop(tell.send(result)));
+        let make = Call::Make { parent: ROOT, name, kind, mode: 0o755, uid: 0, gid: 0, target, done };
+        stage.cluster.world.message::<client::ClientCore>(stage.cluster.clients[0], make);
+    }
+    stage.wait_ms(500)?;
+    stage.cluster.restart_master()?;
+    stage.cluster.world.heal_all();
+    stage.wait_ms(10_000)?;
+    match results.try_iter().filter(Result::is_ok).count() {
+        CHANGES => stage.finish(),
+        made => Err(format!("only {made} of {CHANGES} new directories were reported as made")),
+    }
+}

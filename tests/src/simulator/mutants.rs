@@ -141,6 +141,8 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (ReplayTornRecords, Quick, Scenario(power_fails_amid_journal_writes), 1),
     (VouchWithoutCommands, Quick, Scenario(super::heartbeats::session_of_a_shard_stalls), 1),
     (FenceIgnoresSilentServers, Quick, Scenario(super::fences::fenced_with_its_primary), 1),
+    (ExpiryIgnoresSilentServers, Quick, Scenario(super::fences::lease_expires_unknown_to_primary), 2),
+    (ChangesOutrunAnswers, Quick, Scenario(super::late_writes::answers_to_many_changes_are_lost), 1),
     (PausedMasterAnswersServers, Quick, Scenario(super::fences::deposed_master_wakes_up), 6),
     (FencedHostOpensSessions, Quick, Scenario(super::fences::fenced_host_returns), 1),
     (IgnoreRevocation, Quick, Scenario(writer_is_heard_late), 1),

@@ -2,16 +2,21 @@
 //!
 //! Invariants:
 //! - a request keeps its number when it is repeated, so a mutation that was executed but not answered gets its first
-//!   answer, while the session lives and has not made hundreds of other requests since;
+//!   answer while the session lives;
+//! - changes are first sent in their order, and within the [`Window`]. One whose answer the master may have forgotten is not
+//!   repeated unless it is idempotent: it fails;
 //! - in the next session, nothing is repeated that would undo what others have done meanwhile: it fails;
 //! - the MDS is told what was done already (a file closed, names made), and asked for leases, however long that takes:
 //!   only callers that wait for it fail at their deadline.
 
-use super::semantics::{grants_leases, may_undo, must_arrive, names_client, set_client};
+use super::semantics::{
+    grants_leases, is_change, is_idempotent, may_undo, must_arrive, names_client, set_client,
+};
+use super::window::{Hold, Rank, Window};
 use crate::core::requests::RequestId;
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::{ClientId, FileId, Status};
@@ -42,6 +47,10 @@ pub struct MdsCall {
     began: Timestamp,
     sent: Option<Timestamp>,
     execution: Execution,
+    /// `None` unless it is a change.
+    rank: Option<Rank>,
+    /// A connection that has ended has carried it in the present session.
+    is_repetition: bool,
     /// Its refusal has cast doubt on the session, which was then found alive: a further refusal is final.
     has_doubted: bool,
     is_in_takeover_log: bool,
@@ -54,6 +63,19 @@ pub enum Overdue {
     /// It is sent again, because its answer may bring leases. The one who asked fails.
     Abandoned(Requester),
     Fails,
+}
+
+/// Whether a request is sent now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Clearance {
+    Send,
+    Wait,
+    /// It could be carried out a second time.
+    Fail,
+}
+
+pub fn answer_forgotten() -> ClientError {
+    ClientError::Io { detail: "the connection ended before the answer came: this may have been done".into() }
 }
 
 pub fn outcome_unknown() -> ClientError {
@@ -88,6 +110,17 @@ impl MdsCall {
         if !self.is_in_takeover_log && self.requester != Requester::Abandoned {
             self.is_in_takeover_log = record(&self.request);
         }
+    }
+
+    /// An earlier master may have carried out a repetition, and programs were told that the names of an `Enter` exist. So
+    /// neither may leave the window.
+    fn hold(&self) -> Option<Hold> {
+        let must_stay = self.is_repetition || matches!(self.request, MdsRequest::Enter { .. });
+        (!is_idempotent(&self.request)).then_some(if must_stay {
+            Hold::UntilAnswered
+        } else {
+            Hold::UntilOvertaken
+        })
     }
 
     /// It was refused with `StaleHandle`. True: the session may be gone, and it is sent again once that is known.
@@ -127,6 +160,9 @@ impl MdsCall {
 pub struct MdsCalls {
     pending: BTreeMap<u64, MdsCall>,
     last_number: u64,
+    window: Window,
+    /// The changes that wait for the window.
+    held_back: BTreeSet<u64>,
 }
 
 impl MdsCalls {
@@ -150,18 +186,29 @@ impl MdsCalls {
     pub fn inherit(&mut self, number: u64, request: MdsRequest, now: Timestamp) {
         let call = self.insert(number, request, Requester::Predecessor, now);
         (call.execution, call.is_in_takeover_log) = (Execution::Possible, true);
+        call.is_repetition = true;
     }
 
     fn insert(
         &mut self,
         number: u64,
-        request: MdsRequest,
+        mut request: MdsRequest,
         requester: Requester,
         began: Timestamp,
     ) -> &mut MdsCall {
         let (execution, has_doubted, is_in_takeover_log) = (Execution::NotBefore, false, false);
-        let call =
-            MdsCall { request, requester, began, sent: None, execution, has_doubted, is_in_takeover_log };
+        let (rank, is_repetition) = (is_change(&mut request).then(|| self.window.next_rank()), false);
+        let call = MdsCall {
+            request,
+            requester,
+            began,
+            sent: None,
+            execution,
+            rank,
+            is_repetition,
+            has_doubted,
+            is_in_takeover_log,
+        };
         self.pending.insert(number, call);
         self.pending.get_mut(&number).expect("just inserted")
     }
@@ -170,8 +217,47 @@ impl MdsCalls {
         self.pending.get_mut(&number)
     }
 
-    pub fn remove(&mut self, number: u64) -> Option<MdsCall> {
-        self.pending.remove(&number)
+    /// `has_succeeded`: the master has carried it out.
+    pub fn remove(&mut self, number: u64, has_succeeded: bool) -> Option<MdsCall> {
+        let call = self.pending.remove(&number)?;
+        self.held_back.remove(&number);
+        if let Some(rank) = call.rank {
+            self.window.end(rank);
+            if has_succeeded {
+                self.window.overtake(rank);
+            }
+        }
+        Some(call)
+    }
+
+    /// A request that is cleared must be sent.
+    pub fn clear_to_send(&mut self, number: u64) -> Clearance {
+        let Some(call) = self.pending.get(&number) else { return Clearance::Wait };
+        let Some(rank) = call.rank else { return Clearance::Send };
+        let hold = call.hold();
+        if hold.is_some() && !self.window.is_remembered(rank) {
+            match call.sent {
+                Some(_) => return Clearance::Wait, // The present connection has it.
+                None if call.is_repetition => return Clearance::Fail,
+                None => {}
+            }
+        }
+        if !self.window.admits(rank) || self.held_back.first().is_some_and(|first| *first < number) {
+            self.held_back.insert(number);
+            return Clearance::Wait;
+        }
+        self.held_back.remove(&number);
+        self.window.sent(rank);
+        if let Some(hold) = hold {
+            self.window.hold(rank, hold);
+        }
+        Clearance::Send
+    }
+
+    /// The oldest change that was held back, if the window has reached it.
+    pub fn take_admitted(&mut self) -> Option<u64> {
+        let rank = self.pending[self.held_back.first()?].rank.expect("only changes are held back");
+        if self.window.admits(rank) { self.held_back.pop_first() } else { None }
     }
 
     /// The oldest first.
@@ -185,8 +271,15 @@ impl MdsCalls {
 
     pub fn connection_ended(&mut self) {
         for call in self.pending.values_mut() {
-            if call.sent.take().is_some() && call.execution == Execution::NotBefore {
+            if call.sent.take().is_none() {
+                continue;
+            }
+            call.is_repetition = true;
+            if call.execution == Execution::NotBefore {
                 call.execution = Execution::Possible;
+            }
+            if let Some((rank, hold)) = call.rank.zip(call.hold()) {
+                self.window.hold(rank, hold);
             }
         }
     }
@@ -194,6 +287,9 @@ impl MdsCalls {
     /// A new session has begun. Returns the requests that must fail in place of being sent in it.
     pub fn session_renewed(&mut self) -> Vec<u64> {
         self.pending.retain(|_, call| call.requester != Requester::Abandoned);
+        self.window.clear();
+        self.held_back.clear();
+        self.pending.values_mut().for_each(|call| call.is_repetition = false);
         for call in self.pending.values_mut().filter(|call| call.execution == Execution::Possible) {
             call.execution = Execution::PossibleInLastSession;
         }

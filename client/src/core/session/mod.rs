@@ -6,6 +6,7 @@
 //! | [`state`] | connecting, valid, in doubt, lost |
 //! | [`servers`] | which server to try |
 //! | [`calls`], [`semantics`] | requests without an answer; which of them may be repeated |
+//! | [`window`] | how far changes may run ahead of the oldest unanswered one |
 //! | [`record`] | what a successor of this process needs |
 //!
 //! A connection goes Handshake → Probing → Ready. The probe (OpenSession or KeepAlive) tells whether the other side is
@@ -23,13 +24,14 @@ mod record;
 mod semantics;
 mod servers;
 mod state;
+mod window;
 
 pub use calls::{MdsCall, Requester};
 pub use record::SessionRecord;
 pub(crate) use record::known_servers;
 pub use semantics::may_undo;
 
-use self::calls::{MdsCalls, Overdue, outcome_unknown};
+use self::calls::{Clearance, MdsCalls, Overdue, answer_forgotten, outcome_unknown};
 use self::record::StoredSession;
 use self::servers::{CONNECT_WITHIN, Failure, Servers};
 use self::state::SessionState;
@@ -401,6 +403,14 @@ impl Session {
         }
     }
 
+    fn send_admitted(&mut self, io: &mut dyn Io) {
+        while self.ready_link().is_some()
+            && let Some(number) = self.calls.take_admitted()
+        {
+            self.send(io, number);
+        }
+    }
+
     /// Ends the session of a stopping client, so that its leases are free at once.
     pub fn close(&mut self, io: &mut dyn Io) {
         self.is_closed = true;
@@ -413,7 +423,12 @@ impl Session {
         self.tell_caller(io);
         let Some(link) = self.link.as_ref().filter(|link| link.phase == Phase::Ready) else { return };
         let client = self.state.client().expect("a link is ready only in a session");
-        let Some(call) = self.calls.get_mut(number) else { return };
+        match self.calls.clear_to_send(number) {
+            Clearance::Send => {}
+            Clearance::Wait => return,
+            Clearance::Fail => return self.finish(number, Err(answer_forgotten())),
+        }
+        let call = self.calls.get_mut(number).expect("it was cleared");
         if self.cluster_info.level < call.request().min_level()
             && let Some(refusal) = call.request().refusal_by(link.version)
         {
@@ -763,12 +778,15 @@ impl Session {
             {
                 self.enter_fence(env)
             }
-            reply => self.finish(number, into_result(reply)),
+            reply => {
+                self.finish(number, into_result(reply));
+                self.send_admitted(env.io);
+            }
         }
     }
 
     fn finish(&mut self, number: u64, result: Result<MdsReply>) {
-        let call = self.calls.remove(number).expect("a request ends once");
+        let call = self.calls.remove(number, result.is_ok()).expect("a request ends once");
         self.events.push_back(SessionEvent::Answered { number, call, result });
     }
 
@@ -793,6 +811,7 @@ impl Session {
             self.fail_fenced_calls(env.io, u64::MAX);
         }
         self.expire(env.io, env.config.io_timeout);
+        self.send_admitted(env.io);
     }
 
     /// The monotonic clock stands still while the host sleeps, but the session may end.

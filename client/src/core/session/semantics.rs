@@ -112,3 +112,20 @@ pub fn is_once_only(request: &MdsRequest) -> bool {
         _ => false,
     }
 }
+
+/// Whether the master may remember its answer.
+pub fn is_change(request: &mut MdsRequest) -> bool {
+    let is_report =
+        matches!(request, MdsRequest::Volumes(request) if matches!(**request, VolumeRequest::Report { .. }));
+    !is_report && client_field(request).is_some()
+}
+
+/// Whether a change has the same effect if the master has forgotten its answer, and carries it out again.
+pub fn is_idempotent(request: &MdsRequest) -> bool {
+    use MdsRequest as R;
+    match request {
+        R::Enter { .. } => false,
+        R::Allocate { .. } | R::Extend { .. } | R::Settle { .. } | R::Share { .. } | R::Locks(_) => true,
+        _ => must_arrive(request).is_some(),
+    }
+}

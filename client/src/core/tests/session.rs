@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::TICK;
 use shards::sim::NetAsk;
+use wire::mds_api::MOST_ANSWERS;
 use wire::{Head, Kind, encode};
 
 fn break_connection(rig: &mut Rig) {
@@ -148,4 +149,48 @@ fn a_client_that_stood_still_gives_nothing_up_before_it_has_read_the_answers() {
     let closes = rig.io.net.iter().any(|ask| matches!(ask, NetAsk::Close(_)));
     assert_eq!((rig.parts().len(), rig.asked().len(), closes), (1, 1, false));
     assert!(!rig.core.session.is_sure(rig.io.now()));
+}
+
+fn unlink(rig: &mut Rig) -> Heard<MdsReply> {
+    rig.ask(MdsRequest::Unlink { client: ClientId(1), parent: FILE, name: "a".into(), directory: false })
+}
+
+fn confirm(rig: &mut Rig, number: u64) {
+    receive(rig, Frame::new(Head::new(Kind::MdsReply, number), &encode!(&MdsReply::Done), Buf::empty()));
+}
+
+fn unsent(rig: &Rig) -> usize {
+    rig.core.session.calls().filter(|call| call.sent().is_none()).count()
+}
+
+#[test]
+fn a_change_waits_while_its_answer_would_displace_one_that_has_not_arrived() {
+    let mut rig = Rig::in_session(10);
+    let _changes: Vec<_> = (0..MOST_ANSWERS + 2).map(|_| unlink(&mut rig)).collect();
+    rig.ask(MdsRequest::StatFs);
+    assert_eq!(unsent(&rig), 2);
+    break_connection(&mut rig);
+    rig.open_session(1, 10);
+    let numbers = rig.core.session.numbers();
+    confirm(&mut rig, numbers[1]);
+    assert_eq!(unsent(&rig), 2, "the last master may have carried out the first one");
+    confirm(&mut rig, numbers[0]);
+    assert_eq!(unsent(&rig), 0);
+}
+
+#[test]
+fn a_change_that_the_master_delays_stops_no_others_and_is_repeated_only_while_it_would_be_remembered() {
+    for (later, outcome) in [(MOST_ANSWERS - 1, None), (MOST_ANSWERS, Some(false))] {
+        let mut rig = Rig::in_session(10);
+        let delayed = unlink(&mut rig);
+        for _ in 0..later {
+            unlink(&mut rig);
+            assert_eq!(unsent(&rig), 0);
+            let number = rig.last_request();
+            confirm(&mut rig, number);
+        }
+        break_connection(&mut rig);
+        rig.open_session(1, 10);
+        assert_eq!((delayed.succeeded(), unsent(&rig)), (outcome, 0));
+    }
 }

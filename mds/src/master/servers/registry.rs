@@ -378,6 +378,12 @@ impl CsRegistry {
         Some(cs)
     }
 
+    /// When the shard on this connection registered, or sent its last heartbeat.
+    pub fn heard_on(&self, conn: ConnId) -> Option<Timestamp> {
+        let (cs, shard) = self.by_conn.get(&conn)?;
+        Some(self.servers.get(cs)?.shards.get(shard)?.heard)
+    }
+
     /// Sessions without a heartbeat for too long.
     pub fn silent(&self, now: Timestamp) -> Vec<ConnId> {
         let sessions = self.servers.values().flat_map(|s| s.shards.values());

@@ -36,11 +36,8 @@ use holdings::Holdings;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::mutant::{Mutant, on};
 use wire::cs_api::MOST_REVOKED;
-use wire::mds_api::{ClientInfo, Generation, LeaseMode, MdsReply};
+use wire::mds_api::{ClientInfo, Generation, LeaseMode, MOST_ANSWERS, MdsReply};
 use wire::{ClientId, FileId, LeaseId, Status};
-
-/// Answers remembered for each session.
-const MOST_ANSWERS: usize = 512;
 
 #[derive(Clone)]
 pub(in crate::state) struct Session {
@@ -258,6 +255,12 @@ impl Leases {
     /// All recently revoked leases, for CsReply::Registered.
     pub fn revoked(&self) -> Vec<LeaseId> {
         self.revoked.iter().map(|(l, _)| *l).collect()
+    }
+
+    /// Recently revoked leases whose sessions have ended. Those that a successor has replaced belong to no session.
+    pub fn revoked_of_ended_sessions(&self) -> impl Iterator<Item = LeaseId> + '_ {
+        let has_ended = |client: ClientId| client != ClientId(0) && !self.session_exists(client);
+        self.revoked.iter().filter(move |(_, client)| has_ended(*client)).map(|(lease, _)| *lease)
     }
 
     /// Recently revoked leases of a session, for KeepAlive.

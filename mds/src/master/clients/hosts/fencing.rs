@@ -23,7 +23,10 @@ const DRIFT_PART: u32 = 32;
 pub struct Fencing {
     /// The answers to heartbeats so far let shards accept writes until this time at most.
     writes_until: Timestamp,
-    /// The same for shards that are not registered.
+    /// For how long an answer to a heartbeat lets a shard accept writes; and `writes_until` when that was last lowered.
+    allowed: Duration,
+    earlier_writes_until: Timestamp,
+    /// As `writes_until`, for shards that are not registered.
     absent_write_until: Timestamp,
     /// The same for shards that do not know a fence, by the numbers of the fences that were sent and are not complete.
     deadlines: BTreeMap<u64, Timestamp>,
@@ -39,10 +42,19 @@ impl Fencing {
     }
 
     /// Counts an answer to a heartbeat. The result never falls: a shard that is cut off does not learn of a lower timeout.
-    fn extend_writes(&mut self, state: &State, answered: Timestamp) -> Timestamp {
+    pub(super) fn extend_writes(&mut self, state: &State, answered: Timestamp) -> Timestamp {
         let allowed = state.cluster().believed_timeout() / 2;
-        self.writes_until = self.writes_until.max(answered.after(allowed + allowed / DRIFT_PART));
+        let allowed = allowed + allowed / DRIFT_PART;
+        if allowed < std::mem::replace(&mut self.allowed, allowed) {
+            self.earlier_writes_until = self.writes_until;
+        }
+        self.writes_until = self.writes_until.max(answered.after(allowed));
         self.writes_until
+    }
+
+    /// Until when a shard whose last heartbeat came at this time accepts writes at most.
+    pub(super) fn shard_writes_until(&self, heard: Timestamp) -> Timestamp {
+        heard.after(self.allowed).max(self.earlier_writes_until)
     }
 
     pub fn confirm(&mut self, conn: ConnId, fence: u64) {
@@ -50,9 +62,12 @@ impl Fencing {
         *newest = fence.max(*newest);
     }
 
-    pub fn shard_left(&mut self, conn: ConnId, state: &State, now: Timestamp) {
+    /// The registry must still have the shard.
+    pub fn shard_left(&mut self, conn: ConnId, registry: &CsRegistry, state: &State, now: Timestamp) {
         self.confirmed.remove(&conn);
-        self.absent_write_until = self.extend_writes(state, now);
+        self.extend_writes(state, now);
+        let writes_until = self.shard_writes_until(registry.heard_on(conn).unwrap_or(now));
+        self.absent_write_until = self.absent_write_until.max(writes_until);
     }
 
     pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
@@ -78,11 +93,20 @@ impl Fencing {
 
     /// Whether all shards that may accept writes have confirmed this fence.
     fn is_known(&self, fence: u64, registry: &CsRegistry, state: &State, now: Timestamp) -> bool {
+        !self.may_absent_shard_write(registry, state, now)
+            && registry.conns().all(|conn| self.confirmed.get(&conn).is_some_and(|newest| *newest >= fence))
+    }
+
+    pub(super) fn may_absent_shard_write(
+        &self,
+        registry: &CsRegistry,
+        state: &State,
+        now: Timestamp,
+    ) -> bool {
         // A server that was removed while it was cut off may still run.
         let mut all = state.cluster().cs_list();
-        let is_any_absent = all.any(|(cs, record)| record.shards > 0 && registry.away(cs, now).is_some());
-        (!is_any_absent || now > self.absent_write_until)
-            && registry.conns().all(|conn| self.confirmed.get(&conn).is_some_and(|newest| *newest >= fence))
+        now <= self.absent_write_until
+            && all.any(|(cs, record)| record.shards > 0 && registry.away(cs, now).is_some())
     }
 }
 

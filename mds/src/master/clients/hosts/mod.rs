@@ -2,6 +2,7 @@
 
 mod addresses;
 mod daemons;
+mod expiries;
 mod fence_requests;
 mod fencing;
 mod grants;
@@ -9,6 +10,7 @@ pub mod services;
 
 pub use addresses::{answer_as_follower, mds_nodes};
 pub use daemons::DaemonExports;
+pub use expiries::{Expiries, FIRST_EXPIRY};
 pub use fence_requests::{FenceRequests, known_hosts};
 pub use fencing::{Fencing, send_fences};
 pub use grants::StopGrants;
