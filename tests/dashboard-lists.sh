@@ -52,7 +52,7 @@ dd if=/dev/urandom of="$dir/mnt/vms/largest" bs=1M count=1 conv=fsync,notrunc st
 echo $! > "$dir/run/iscsid.pid"
 for _ in $(seq 100); do iscsi state 2> /dev/null && break; sleep 0.2; done
 iscsi create -n web1 -s 1G -a "127.0.0.1:$((port + 1))"
-iscsi start -t web1
+iscsi start --open -t web1
 "$bin/pstorage" volume create /vms/spare 10G > /dev/null
 # With the ten above, 2,000.
 for n in $(seq 10); do "$bin/pstorage" volume create "/vms/web1/disk$n.raw" 10G --parents > /dev/null; done

@@ -47,7 +47,7 @@ outcomes() {
 
 suite() {
     local target; target=$(iscsi create -n suite -s 1G -a $address)
-    iscsi start -t "$target"
+    iscsi start --open -t "$target"
     iscsi-test-cu --dataloss --allow-sanitize -V --test="${SUITE:-ALL}" -i $initiator -I $initiator-2 "iscsi://$address/$target/0" > "$dir/suite.log" 2>&1 || true
     outcomes "$dir/suite.log" > "$dir/suite.tests"
     iscsi stop -t "$target" && iscsi delete -t "$target"
@@ -91,7 +91,7 @@ paths() {
     "$bin/pstorage-iscsid" --host second --socket "$dir/second.sock" 2> "$dir/second.log" &
     second=$!
     for _ in $(seq 100); do iscsi --socket "$dir/second.sock" state > /dev/null 2>&1 && break; sleep 0.1; done
-    iscsi start -t "$target"
+    iscsi start --open -t "$target"
     iscsi --socket "$dir/second.sock" register -t "$target" -a $other
     iscsi --socket "$dir/second.sock" start -t "$target"
     iscsi-test-cu --dataloss --test=ALL.MultipathIO -i $initiator -I $initiator-2 "iscsi://$address/$target/0" "iscsi://$other/$target/0" \
@@ -107,7 +107,8 @@ chap() {
     echo 'a secret of ours' | iscsi account-create -u target --secret-stdin
     iscsi set -t "$target" -u alice --mutual-user target
     iscsi start -t "$target"
-    iscsi-ls -i $initiator "iscsi://$address" | grep -q "$target" || fail "it is not discovered"
+    if iscsi-ls -i $initiator "iscsi://$address" | grep -q "$target"; then fail "a stranger discovers it"; fi
+    iscsi-ls -i $initiator "iscsi://alice%a secret of alice@$address" | grep -q "$target" || fail "it is not discovered"
     local ask=(iscsi-inq -i $initiator)
     if "${ask[@]}" "iscsi://$address/$target/0" > "$dir/chap.log" 2>&1; then fail "let in without a secret"; fi
     if "${ask[@]}" "iscsi://alice%wrong@$address/$target/0" > "$dir/chap.log" 2>&1; then fail "let in with a wrong secret"; fi
@@ -123,7 +124,7 @@ chap() {
 qemu() {
     local target; target=$(iscsi create -n qemu -s 256M -a $address)
     iscsi lun-add -t "$target" -s 256M
-    iscsi start -t "$target"
+    iscsi start --open -t "$target"
     local uri="iscsi://$address/$target/0" second_uri="iscsi://$address/$target/1"
     qemu-img info "$uri" | grep -q '256 MiB' || fail "qemu-img info: $(qemu-img info "$uri")"
     qemu-io -f raw -d unmap -c 'write -P 7 1M 8M' -c 'write -P 9 1049088 512' -c 'write -f -P 3 100M 64k' -c flush \

@@ -163,7 +163,7 @@ mounts() {
 iscsi() {
     must 1 'systemctl enable --now pstorage-iscsi@pcs1'
     soon 20 1 'pstorage-iscsi -c pcs1 list'
-    must 1 "pstorage-iscsi -c pcs1 create -n vm1 -s 100M -a $net.101 && pstorage-iscsi -c pcs1 start -t vm1"
+    must 1 "pstorage-iscsi -c pcs1 create -n vm1 -s 100M -a $net.101 && pstorage-iscsi -c pcs1 start --open -t vm1"
     inquire
     must 1 'systemctl restart pstorage-iscsi@pcs1'
     inquire

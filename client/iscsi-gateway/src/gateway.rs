@@ -415,6 +415,9 @@ impl Gateway {
             ));
         };
         let before = std::mem::replace(&mut way.started, is_started);
+        if is_started {
+            locked.target.check_admits_somebody()?;
+        }
         if before != is_started {
             locked.save()?;
         }
@@ -567,6 +570,7 @@ impl Gateway {
             accounts: target.users.iter().map(account).collect::<Result<_>>()?,
             mutual: target.mutual_user.as_ref().map(account).transpose()?,
             initiators: target.initiators.clone(),
+            is_open: target.is_open(),
             group: ours.map_or_else(PortalGroup::default, |way| way.group),
             portals: portals.collect(),
             blocks: target.luns.iter().filter_map(block).collect(),

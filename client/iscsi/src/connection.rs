@@ -161,6 +161,9 @@ struct Session {
     cid: u16,
     /// `None`: a discovery session.
     target: Option<Arc<TargetInfo>>,
+    initiator: String,
+    /// The account that the initiator has proven.
+    user: Option<String>,
     /// Requests that arrived before one with a lower CmdSN. They have no data.
     held: ByNumber<u32, Request>,
     /// By the tag that the initiator chose. It can have only few under way, so colliding tags would do no harm.
@@ -902,6 +905,8 @@ impl Session {
             parameters: done.parameters.clone(),
             cid: done.cid,
             target: done.target.clone(),
+            initiator: done.nexus.initiator.to_string(),
+            user: done.user.clone(),
             held: ByNumber::default(),
             tasks: ByNumber::default(),
             waiting: VecDeque::new(),
@@ -957,7 +962,8 @@ impl Session {
             "" => ours == Some(name),
             one => name.eq_ignore_ascii_case(one),
         };
-        for target in all.iter().filter(|target| is_meant(&target.name)) {
+        let is_shown = |target: &TargetInfo| target.is_shown_to(&self.initiator, self.user.as_deref());
+        for target in all.iter().filter(|target| is_meant(&target.name) && is_shown(target)) {
             out.add("TargetName", &target.name);
             target.portals.iter().for_each(|(portal, group)| {
                 out.add("TargetAddress", format_args!("{portal},{group}"));

@@ -60,18 +60,41 @@ impl std::fmt::Debug for Account {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TargetInfo {
     pub name: String,
-    /// Who may log in; empty: everybody.
+    /// A login must prove one of these, unless there are none.
     pub accounts: Vec<Account>,
     /// With this the target proves itself, if the initiator wants that.
     pub mutual: Option<Account>,
-    /// Names of the initiators that may log in; empty: all.
+    /// Names of the initiators that may log in; empty: names are not checked.
     pub initiators: Vec<String>,
+    /// Without accounts and initiators it admits everybody. Otherwise it then admits nobody.
+    pub is_open: bool,
     /// Through which the initiator connects.
     pub group: PortalGroup,
     /// Addresses to announce in discovery.
     pub portals: Vec<(String, PortalGroup)>,
     /// Block size of each LUN.
     pub blocks: BTreeMap<u16, BlockSize>,
+}
+
+impl TargetInfo {
+    /// Whether an initiator of this name may log in, with a proof if there are accounts.
+    fn admits_name(&self, initiator: &str) -> bool {
+        match self.initiators.is_empty() {
+            true => self.is_open || !self.accounts.is_empty(),
+            false => self.initiators.iter().any(|named| named.eq_ignore_ascii_case(initiator)),
+        }
+    }
+
+    /// Whether only the proof of an account tells its initiators from strangers.
+    fn is_known_by_proof(&self) -> bool {
+        self.initiators.is_empty() && !self.accounts.is_empty()
+    }
+
+    /// Whether discovery shows it to this initiator, which may have proven to be `user`.
+    pub(crate) fn is_shown_to(&self, initiator: &str, user: Option<&str>) -> bool {
+        let has_proven = || self.accounts.iter().any(|account| Some(&*account.user) == user);
+        self.admits_name(initiator) && (!self.is_known_by_proof() || has_proven())
+    }
 }
 
 /// The targets that are served at present. Their names are in lower case, here and in questions.
@@ -191,6 +214,8 @@ pub struct Login {
     target: Option<Arc<TargetInfo>>,
     user: Option<String>,
     proof: Proof,
+    /// The initiator wants discovery, and would do without a proof.
+    is_proof_optional: bool,
     parameters: Parameters,
     /// Whether we have sent our MaxRecvDataSegmentLength.
     declared: bool,
@@ -214,6 +239,7 @@ impl Login {
             target: None,
             user: None,
             proof: Proof::NotAsked,
+            is_proof_optional: false,
             parameters: Parameters::default(),
             declared: false,
             told_group: false,
@@ -372,9 +398,7 @@ impl Login {
             let name = value("TargetName").ok_or(Refusal::MissingParameter)?.to_ascii_lowercase();
             let missing = || if catalog.is_stopped(&name) { Refusal::Unavailable } else { Refusal::NotFound };
             let target = catalog.target(&name).ok_or_else(missing)?;
-            if !target.initiators.is_empty()
-                && !target.initiators.iter().any(|i| i.eq_ignore_ascii_case(initiator))
-            {
+            if !target.admits_name(initiator) {
                 return Err(Refusal::Forbidden);
             }
             self.target = Some(target);
@@ -401,8 +425,10 @@ impl Login {
         let value = |wanted: &str| pairs.iter().find(|(key, _)| *key == wanted).map(|(_, value)| *value);
         if let Some(methods) = value("AuthMethod") {
             let offers = |method| methods.split(',').any(|m| m == method);
-            // Discovery needs no proof, but some initiators insist on giving one.
-            match self.needs_proof() || (self.discovery && !offers("None")) {
+            // Discovery needs no proof, but may show more after one, and some initiators insist on giving one.
+            let shows_more = || offers("CHAP") && catalog.targets().iter().any(|t| t.is_known_by_proof());
+            self.is_proof_optional = self.discovery && offers("None");
+            match self.needs_proof() || (self.discovery && (!offers("None") || shows_more())) {
                 true if offers("CHAP") => {
                     out.add("AuthMethod", "CHAP");
                     self.proof = Proof::Chosen;
@@ -423,11 +449,17 @@ impl Login {
             self.proof = Proof::Challenged(algorithm);
         } else if let (Some(user), Some(proof)) = (value("CHAP_N"), value("CHAP_R")) {
             let Proof::Challenged(algorithm) = self.proof else { return Err(Refusal::InitiatorError) };
-            let target = self.check(algorithm, user, proof, catalog)?;
-            if let (Some(id), Some(challenge)) = (value("CHAP_I"), value("CHAP_C")) {
-                self.prove_ourselves(&target, algorithm, id, challenge, out)?;
+            match (self.check(algorithm, user, proof, catalog), value("CHAP_I").zip(value("CHAP_C"))) {
+                // An initiator may offer the same account to all its portals. It sees what its name lets it see.
+                (Err(Refusal::Authentication), None) if self.is_proof_optional => {}
+                (target, challenge) => {
+                    let target = target?;
+                    if let Some((id, challenge)) = challenge {
+                        self.prove_ourselves(&target, algorithm, id, challenge, out)?;
+                    }
+                    self.user = Some(user.to_string());
+                }
             }
-            self.user = Some(user.to_string());
             self.proof = Proof::Done;
         }
         Ok(())
@@ -613,7 +645,7 @@ mod tests {
     }
 
     fn open() -> One {
-        One(TargetInfo { name: "iqn.t".into(), ..TargetInfo::default() })
+        One(TargetInfo { name: "iqn.t".into(), is_open: true, ..TargetInfo::default() })
     }
 
     fn guarded() -> One {
@@ -832,6 +864,47 @@ mod tests {
         };
         assert!(answer(discover("secret of 12 b")).0);
         assert_eq!(refusal(discover("guess")), Refusal::Authentication);
+    }
+
+    #[test]
+    fn a_target_that_names_nobody_admits_nobody() {
+        let closed = One(TargetInfo { is_open: false, ..open().0 });
+        assert_eq!(
+            refusal(login().request(&head(1, Some(3)), NAMES.as_bytes(), &closed)),
+            Refusal::Forbidden
+        );
+    }
+
+    #[test]
+    fn discovery_shows_a_target_to_those_whom_it_names() {
+        let named = |target: One| TargetInfo { initiators: vec!["iqn.i".into()], ..target.0 };
+        let askers = [("iqn.x", None), ("IQN.I", None), ("iqn.x", Some("alice")), ("iqn.x", Some("bob"))];
+        for (target, expected) in [
+            (open().0, [true; 4]),
+            (TargetInfo::default(), [false; 4]),
+            (named(open()), [false, true, false, false]),
+            (guarded().0, [false, false, true, false]),
+            (named(guarded()), [false, true, false, false]),
+        ] {
+            assert_eq!(askers.map(|(name, user)| target.is_shown_to(name, user)), expected, "{target:?}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_proof_that_discovery_has_asked_for_counts_as_none() {
+        let user_after = |secret: &str| {
+            let (mut l, targets) = (login(), guarded());
+            let names = b"InitiatorName=iqn.i\0SessionType=Discovery\0AuthMethod=CHAP,None\0";
+            assert!(answer(l.request(&head(0, Some(1)), names, &targets)).1.contains("AuthMethod=CHAP"));
+            answer(l.request(&head(0, None), b"CHAP_A=5\0", &targets));
+            let proof = text::hex(&Algorithm::Md5.proof(9, secret.as_bytes(), &[7; 16]));
+            let keys = format!("CHAP_N=alice\0CHAP_R={proof}\0");
+            let Step::Finish(.., done) = l.request(&head(0, Some(3)), keys.as_bytes(), &targets) else {
+                panic!("not finished")
+            };
+            done.user
+        };
+        assert_eq!(["secret of 12 b", "guess"].map(user_after), [Some("alice".into()), None]);
     }
 
     #[test]

@@ -137,6 +137,9 @@ codes! {
     DiskNotServed "DISK_NOT_SERVED" Warning
         "start that program there, or unfence its host, and see its log; if the host is gone or renamed, start the disk on another host, and \
          remove the old one (volume detach --lost-host HOST, or pstorage-iscsi unregister -f --host HOST)";
+    TargetOpen "TARGET_OPEN" Warning
+        "see who uses each one ('pstorage-iscsi state'), and admit them with 'pstorage-iscsi set -t TARGET --initiator IQN' or \
+         '-u USER'; to go on admitting everybody, run 'pstorage-iscsi set -t TARGET --open'";
     DiskQuarantined "DISK_QUARANTINED" Error
         "see the daemon's log on that host, stop the guest or upgrade the daemon, and repeat the disk's 'volume attach'";
     GuestWithoutDisk "GUEST_WITHOUT_DISK" Error

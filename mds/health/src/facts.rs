@@ -100,6 +100,8 @@ pub struct Facts {
     pub versions: Option<Versions>,
     /// Exports whose programs do not serve them, each with its file. Only the first ones have a path.
     pub unserved: Vec<(String, Export)>,
+    /// The directories of started iSCSI targets that admit everybody, although nobody has said so. Only the first ones have a path.
+    pub open_targets: Vec<String>,
     pub fenced_hosts: Vec<String>,
     /// The path and the host of each disk that has crashed its daemon twice.
     pub quarantined: Vec<(String, String)>,

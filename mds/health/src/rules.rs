@@ -565,6 +565,7 @@ impl Rules<'_> {
         let unserved =
             facts.unserved.iter().map(|(path, by)| format!("{path} ({} on {})", by.program, by.host));
         self.raise_for(Code::DiskNotServed, "started, but not served: ", unserved.collect());
+        self.raise_for(Code::TargetOpen, "iSCSI targets admit everybody: ", facts.open_targets.clone());
         self.raise_for(Code::HostFenced, "fenced: ", facts.fenced_hosts.clone());
         let quarantined = facts.quarantined.iter().map(|(path, host)| format!("{path} on {host}"));
         self.raise_for(

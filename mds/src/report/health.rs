@@ -127,6 +127,7 @@ impl Report<'_, '_> {
             lost_guests: self.lost_guests(shows_paths),
             waiting_guests: self.waiting_guests(shows_paths),
             unserved: self.unserved(&services, shows_paths),
+            open_targets: self.open_targets(shows_paths),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
             maintenance: maintenance.iter().map(|m| m.host.clone()).collect(),
             services_in_maintenance: maintenance
@@ -233,6 +234,15 @@ impl Report<'_, '_> {
         let unserved = exports.filter(|(file, export)| !services.is_served(*file, export));
         let named = |(at, (file, export))| (self.name(file, shows_paths && at < health::MAX_NAMED), export);
         unserved.enumerate().map(named).collect()
+    }
+
+    fn open_targets(&self, shows_paths: bool) -> Vec<String> {
+        // An upgrade goes on to the next host only while the cluster is healthy.
+        if !self.cx.state.level().has(wire::level::Feature::OpenTargetWarning) {
+            return Vec::new();
+        }
+        let named = |(at, directory)| self.name(directory, shows_paths && at < health::MAX_NAMED);
+        queries::targets_left_open(self.cx.state).enumerate().map(named).collect()
     }
 
     fn quarantined(&self, shows_paths: bool) -> Vec<(String, String)> {

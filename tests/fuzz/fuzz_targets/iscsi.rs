@@ -20,8 +20,8 @@ impl Catalog for Targets {
     }
     fn targets(&self) -> Vec<Arc<TargetInfo>> {
         let account = Account { user: "u".into(), secret: "secret of 12".into() };
-        let target =
-            |name: &str, accounts| TargetInfo { name: name.into(), accounts, ..TargetInfo::default() };
+        let open = TargetInfo { is_open: true, ..TargetInfo::default() };
+        let target = |name: &str, accounts| TargetInfo { name: name.into(), accounts, ..open.clone() };
         vec![Arc::new(target("t", vec![])), Arc::new(target("s", vec![account]))]
     }
 }

@@ -148,7 +148,7 @@ fn a_fenced_gateway_serves_again_without_a_restart() {
     let port = free_ports();
     let gateway = Gateway::start(&c, "a");
     let iqn = gateway.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{port}")]);
-    gateway.admin(&["start", "-t", "vm"]);
+    gateway.admin(&["start", "--open", "-t", "vm"]);
     let login = || Initiator::login(port, "iqn.2026-11.test:i", iqn.trim(), None);
     let mut initiator = login().unwrap();
     initiator.write(0, &[1; 4096]).unwrap().ok();

@@ -22,7 +22,7 @@ fn both<'a>(c: &'a Cluster, size: &str) -> ([Gateway<'a>; 2], [u16; 2], String) 
     let [a, b] = &gateways;
     let portal = |n: usize| format!("127.0.0.1:{}", ports[n]);
     let iqn = a.admin(&["create", "-n", "vm1", "-s", size, "-a", &portal(0)]).trim().to_string();
-    a.admin(&["start", "-t", &iqn]);
+    a.admin(&["start", "--open", "-t", &iqn]);
     b.admin(&["register", "-t", &iqn, "-a", &portal(1)]);
     b.admin(&["start", "-t", &iqn]);
     (gateways, ports, iqn)

@@ -26,7 +26,7 @@ fn maintenance_names_the_disks_that_a_host_serves() {
     let portal = || format!("127.0.0.1:{}", free_ports());
     a.admin(&["create", "-n", "vm", "-s", "1M", "-a", &portal()]);
     assert!(check("a").ok().contains("It also runs the iSCSI gateway."));
-    a.admin(&["start", "-t", "vm"]);
+    a.admin(&["start", "--open", "-t", "vm"]);
     check("a").refused(&["not safe", "the iSCSI gateway has 1 file in use", ":vm/lun0"]);
     b.admin(&["register", "-t", "vm", "-a", &portal()]);
     b.admin(&["start", "-t", "vm"]);
@@ -50,7 +50,7 @@ fn a_target_that_nobody_serves_is_not_started() {
     let port = free_ports();
     let old = Gateway::start(&c, "old");
     old.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{port}")]);
-    old.admin(&["start", "-t", "vm"]);
+    old.admin(&["start", "--open", "-t", "vm"]);
     assert!(old.admin(&["list"]).contains(" started "));
     c.admin(&["health"]);
 
@@ -83,7 +83,7 @@ fn a_gateway_without_its_portal_is_missed_while_another_serves_the_target() {
     let mut b = Gateway::start(&c, "b");
     let portal = format!("127.0.0.1:{}", free_ports());
     a.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{}", free_ports())]);
-    a.admin(&["start", "-t", "vm"]);
+    a.admin(&["start", "--open", "-t", "vm"]);
     b.admin(&["register", "-t", "vm", "-a", &portal]);
     b.admin(&["start", "-t", "vm"]);
     let health = || c.try_admin(&["health"]).text;

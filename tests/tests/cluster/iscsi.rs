@@ -322,7 +322,7 @@ fn another_gateway_takes_over_when_one_is_killed() {
     assert!(iqn.starts_with("iqn.") && iqn.ends_with(":vm1"), "{iqn}");
     a.refused(&["create", "-n", "vm1", "-s", "64M", "-a", &portal], &["already"]);
     assert_eq!(Initiator::login(port_a, "iqn.x", &iqn, None).err(), Some(0), "not started");
-    a.admin(&["start", "-t", "vm1"]);
+    a.admin(&["start", "--open", "-t", "vm1"]);
     assert!(a.admin(&["list"]).contains("started"));
     let mut i = Initiator::login(port_a, "iqn.2026-11.test:i", &iqn, None).expect("let in");
     assert_eq!(i.command(&[0x25], &[], 8).ok(), [0, 1, 0xff, 0xff, 0, 0, 2, 0]);
@@ -401,7 +401,7 @@ fn a_gateway_that_was_cut_off_writes_nothing_any_more() {
         .admin(&["create", "-n", "vm1", "-s", "16M", "-a", &format!("127.0.0.1:{port_a}")])
         .trim()
         .to_string();
-    a.admin(&["start", "-t", &iqn]);
+    a.admin(&["start", "--open", "-t", &iqn]);
     let mut old = Initiator::login(port_a, "iqn.2026-11.test:i", &iqn, None).expect("let in");
     old.write(0, &piece(1)).expect("acknowledged").ok();
     // The gateway hangs, with writes that it has not read yet.
@@ -477,13 +477,69 @@ fn who_may_log_in_and_what_can_be_changed() {
 }
 
 #[test]
+fn a_target_admits_nobody_until_it_is_told_whom() {
+    const FRIEND: &str = "iqn.2026-11.test:friend";
+    let c = cluster("iscsi-closed");
+    let (port, gateway) = (free_ports(), Gateway::start(&c, "a"));
+    let iqn = gateway.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{port}")]);
+    let refusals =
+        || [FRIEND, "iqn.2026-11.test:i"].map(|name| Initiator::login(port, name, iqn.trim(), None).err());
+    let only_friend = [None, Some(0x0202)];
+    gateway.refused(&["start", "-t", "vm"], &["nobody could log in", "--initiator", "--open"]);
+    gateway.admin(&["start", "-t", "vm", "--open"]);
+    assert_eq!(refusals(), [None; 2]);
+
+    gateway.admin(&["set", "-t", "vm", "--initiator", FRIEND]);
+    gateway.refused(&["set", "-t", "vm", "--any-initiator"], &["nobody could log in"]);
+    gateway.refused(&["start", "-t", "vm", "--open"], &["has accounts or initiators"]);
+    assert_eq!(refusals(), only_friend);
+    gateway.admin(&["stop", "-t", "vm"]);
+    gateway.admin(&["set", "-t", "vm", "--any-initiator"]);
+    gateway.refused(&["start", "-t", "vm"], &["nobody could log in"]);
+}
+
+#[test]
+fn a_target_that_an_old_release_has_left_open_keeps_its_guests_and_is_reported() {
+    let c = cluster("iscsi-inherited");
+    let (port, gateway) = (free_ports(), Gateway::start(&c, "a"));
+    let iqn = gateway.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{port}")]);
+    let iqn = iqn.trim();
+    let store_as_old_release = || {
+        let (cluster, name) = (crate::small_files::other(&c), "trusted.iscsi.target".to_string());
+        let file = cluster.stat(&format!("/iscsi/{iqn}")).expect("it exists").file;
+        let stored = cluster.mds(wire::ask::GetXattr { file, name: name.clone() }).expect("a record");
+        let mut record: serde_json::Value = serde_json::from_slice(&stored).expect("JSON");
+        record.as_object_mut().and_then(|fields| fields.remove("admission")).expect("the field");
+        let (client, value) = (Default::default(), record.to_string().into_bytes());
+        let set = wire::ask::SetXattr { client, file, name, value, create_only: false, replace_only: true };
+        cluster.mds(set).expect("stored");
+        cluster.close().expect("closed");
+    };
+    let is_reported = || c.try_admin(&["health"]).text.contains("TARGET_OPEN");
+    store_as_old_release();
+    gateway.refused(&["start", "-t", "vm"], &["nobody could log in"]);
+    gateway.admin(&["start", "-t", "vm", "--open"]);
+    assert!(!is_reported());
+
+    store_as_old_release();
+    wait_until("the warning", TIMEOUT, is_reported);
+    for command in ["stop", "start"] {
+        gateway.admin(&[command, "-t", "vm"]);
+    }
+    assert!(Initiator::login(port, "iqn.2026-11.test:i", iqn, None).is_ok());
+    wait_until("the warning again", TIMEOUT, is_reported);
+    gateway.admin(&["set", "-t", "vm", "--open"]);
+    wait_until("the end of the warning", TIMEOUT, || !is_reported());
+}
+
+#[test]
 fn a_lun_becomes_what_it_was() {
     let c = cluster("iscsi-snapshots");
     let port = free_ports();
     let gateway = Gateway::start(&c, "a");
     let iqn = gateway.admin(&["create", "-n", "vm1", "-s", "64M", "-a", &format!("127.0.0.1:{port}")]);
     let iqn = iqn.trim();
-    gateway.admin(&["start", "-t", iqn]);
+    gateway.admin(&["start", "--open", "-t", iqn]);
     let login = || Initiator::login(port, "iqn.2026-11.test:i", iqn, None).expect("let in");
     let mut i = login();
     i.write(0, &piece(1)).expect("acknowledged").ok();

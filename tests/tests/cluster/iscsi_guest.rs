@@ -106,7 +106,7 @@ fn a_linux_guest_with_multipath_keeps_its_data_through_killed_gateways() {
     let at = |port| format!("127.0.0.1:{port}");
     let (a, b) = (Gateway::start(&c, "a"), Gateway::start(&c, "b"));
     let iqn = a.admin(&["create", "-n", "vm", "-s", "128M", "-a", &at(port_a)]).trim().to_string();
-    a.admin(&["start", "-t", &iqn]);
+    a.admin(&["start", "--open", "-t", &iqn]);
     b.admin(&["register", "-t", &iqn, "-a", &at(port_b)]);
     b.admin(&["start", "-t", &iqn]);
     let nbd = [

@@ -24,7 +24,7 @@ pub fn serve(gateway: &Gateway, size: &str) -> (u16, String) {
         "--serial",
         "one",
     ]);
-    gateway.admin(&["start", "-t", iqn.trim()]);
+    gateway.admin(&["start", "--open", "-t", iqn.trim()]);
     (port, iqn.trim().into())
 }
 
@@ -55,7 +55,7 @@ fn resets_end_the_commands_of_all_initiators_and_names_are_what_the_standards_sa
     let create = ["create", "-n", "u", "-s", "16M", "-a", &format!("127.0.0.1:{port}"), "--serial"];
     gateway.refused(&[&create[..], &["one"]].concat(), &[&iqn, "serial"]);
     gateway.admin(&[&create[..], &["two"]].concat());
-    gateway.admin(&["start", "-t", "u"]);
+    gateway.admin(&["start", "--open", "-t", "u"]);
     assert_eq!(login(1, "iqn.2026-11.test:a").err(), Some(0x0301), "it is stopped");
     assert_eq!(
         Initiator::login(port, "iqn.2026-11.test:a", "iqn.2026-11.test:none", None).err(),

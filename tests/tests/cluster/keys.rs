@@ -103,7 +103,7 @@ fn no_front_end_leaves_plaintext_or_the_key_in_any_file() {
     c.admin(&["set-attr", "/", "encryption-key=t"]);
     let (gateway, port) = (Gateway::start(&c, "g"), free_ports());
     let iqn = gateway.admin(&["create", "-n", "lun", "-s", "4M", "-a", &format!("127.0.0.1:{port}")]);
-    gateway.admin(&["start", "-t", "lun"]);
+    gateway.admin(&["start", "--open", "-t", "lun"]);
     let mut initiator = Initiator::login(port, "iqn.2026-11.test:i", iqn.trim(), None).unwrap();
     (0..2).for_each(|_| drop(initiator.write(1, &data).unwrap().ok()));
     assert!(initiator.read(1, data.len()) == data);

@@ -83,7 +83,7 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
 
     let gateway = Gateway::start(&c, "a");
     gateway.admin(&["create", "-n", "vm1", "-s", "16M", "-a", &format!("127.0.0.1:{}", free_ports())]);
-    gateway.admin(&["start", "-t", "vm1"]);
+    gateway.admin(&["start", "--open", "-t", "vm1"]);
 
     // An expired one: reads, overwrites and removals still work.
     await_next_second();

@@ -26,7 +26,9 @@ macro_rules! features {
 }
 
 // Only what lies above `FeatureLevel::OLDEST`. A row reads: L10 Name "what the administrator has asked for";
-features! {}
+features! {
+    L10 OpenTargetWarning "the warning about open iSCSI targets";
+}
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -7,7 +7,9 @@ pub use arguments::*;
 
 use crate::control::{self, Reply, Request};
 use crate::gateway::GatewayState;
-use crate::record::{AccountRecord, Lun, MAX_LUNS, Target, Way, check_iqn, check_secret, check_user};
+use crate::record::{
+    AccountRecord, Admission, Lun, MAX_LUNS, Target, Way, check_iqn, check_secret, check_user,
+};
 use crate::store::Store;
 use crate::{Error, Result};
 use comfy_table::{Table, presets};
@@ -89,13 +91,7 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
     match command {
         Command::Create { name, portals, lun } => create(context, store, &name, portals, lun),
         Command::List { target } => list(context, store, target.as_deref()),
-        Command::Start(of) => {
-            let iqn = context.iqn(&of)?;
-            context.ask(&Request::Start { iqn: iqn.clone() })?;
-            context
-                .say(json!({"iqn": iqn, "status": "started"}), || format!("{iqn} is started on this host."));
-            Ok(())
-        }
+        Command::Start { of, open } => start(context, store, &context.iqn(&of)?, open),
         Command::Stop(of) => stop(context, store, &context.iqn(&of)?),
         Command::Register { of, portals, force } => {
             register(context, store, &context.iqn(&of)?, portals, force)
@@ -260,6 +256,17 @@ fn check_stopped_on(target: &Target, host: &str, is_dead: bool) -> Result {
     }
 }
 
+fn start(context: &Context, store: &Store, iqn: &str, open: bool) -> Result {
+    if open {
+        let mut locked = store.lock(iqn)?;
+        locked.target.open()?;
+        locked.save()?;
+    }
+    context.ask(&Request::Start { iqn: iqn.into() })?;
+    context.say(json!({"iqn": iqn, "status": "started"}), || format!("{iqn} is started on this host."));
+    Ok(())
+}
+
 fn stop(context: &Context, store: &Store, iqn: &str) -> Result {
     check_stopped_on(&store.target(iqn)?, &context.host(), true)?;
     context.ask(&Request::Stop { iqn: iqn.into() })?;
@@ -352,6 +359,7 @@ fn set(context: &Context, store: &Store, changes: Changes) -> Result {
         no_mutual_user,
         initiators,
         any_initiator,
+        open,
         low_room,
         portals,
     } = changes;
@@ -370,6 +378,14 @@ fn set(context: &Context, store: &Store, changes: Changes) -> Result {
     target.low_room_percent = low_room.unwrap_or(target.low_room_percent);
     replace(&mut target.users, users, no_users);
     replace(&mut target.initiators, initiators, any_initiator);
+    if open {
+        target.open()?;
+    } else if target.has_list() {
+        // So that the target is not open again when the list is emptied.
+        target.admission = Admission::Listed;
+    } else if target.is_started() {
+        target.check_admits_somebody()?;
+    }
     if mutual_user.is_some() || no_mutual_user {
         target.mutual_user = mutual_user;
     }

@@ -1,9 +1,21 @@
-//! Snapshots of LUNs that were taken below feature level 4. Each is a clone named `lunN@NAME` in its target's directory.
+//! What old releases have stored: targets without an admission, and snapshots of LUNs that were taken below feature level 4.
+//! Such a snapshot is a clone named `lunN@NAME` in its target's directory.
 
+use crate::record::{Admission, Target};
 use crate::store::{Snapshot, Store, while_busy};
 use crate::{Error, Result};
 use wire::mds_api::DirEntry;
 use wire::{ClientId, ask};
+
+/// Release 0.9 stores no admission, and admits everybody to a target without accounts and initiators. Such a target stays open
+/// if it is started, because it may have guests.
+pub(crate) fn with_admission(mut target: Target) -> Target {
+    if target.admission == Admission::Unrecorded {
+        let runs_open = target.is_started() && !target.has_list();
+        target.admission = if runs_open { Admission::Inherited } else { Admission::Listed };
+    }
+    target
+}
 
 pub(crate) fn clone_as_snapshot(entry: &DirEntry) -> Option<Snapshot> {
     let (lun, name) = entry.name.strip_prefix("lun")?.split_once('@')?;

@@ -36,6 +36,21 @@ pub struct Way {
     pub portals: Vec<SocketAddr>,
 }
 
+/// Whom a target admits. The master's health check looks for `open` in the stored record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Admission {
+    /// Only those that its accounts and initiators name: nobody, if it has neither.
+    Listed,
+    /// Everybody, as the administrator has said.
+    Open,
+    /// Everybody, because it was serving everybody before targets were closed by default.
+    Inherited,
+    /// The record has no such field. [`crate::store::Store::target`] replaces this by one of the others.
+    #[default]
+    Unrecorded,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Target {
     pub iqn: String,
@@ -43,12 +58,14 @@ pub struct Target {
     /// Addresses of the host that was unregistered last, for the next one.
     pub portals: Vec<SocketAddr>,
     pub luns: Vec<Lun>,
-    /// Accounts that may log in (CHAP); empty: everybody may.
+    /// Accounts that may log in (CHAP); empty: none is needed.
     pub users: Vec<String>,
     /// The account with which the target proves itself.
     pub mutual_user: Option<String>,
-    /// Initiators that may log in; empty: all.
+    /// Initiators that may log in; empty: their names are not checked.
     pub initiators: Vec<String>,
+    #[serde(default)]
+    pub admission: Admission,
     /// Initiators are warned when less of the cluster's space is free; 0: never.
     pub low_room_percent: u8,
 }
@@ -70,7 +87,7 @@ pub struct AccountRecord {
 }
 
 impl Target {
-    /// Without hosts and LUNs; everybody may log in.
+    /// Without hosts and LUNs; nobody may log in.
     pub fn new(iqn: &str) -> Target {
         Target {
             iqn: iqn.into(),
@@ -80,8 +97,47 @@ impl Target {
             users: Vec::new(),
             mutual_user: None,
             initiators: Vec::new(),
+            admission: Admission::Listed,
             low_room_percent: 10,
         }
+    }
+
+    /// Whether it has accounts or initiators.
+    pub fn has_list(&self) -> bool {
+        !self.users.is_empty() || !self.initiators.is_empty()
+    }
+
+    pub fn is_open(&self) -> bool {
+        matches!(self.admission, Admission::Open | Admission::Inherited)
+    }
+
+    pub fn is_started(&self) -> bool {
+        self.ways.iter().any(|way| way.started)
+    }
+
+    /// Admits everybody. It removes no account or initiator, so that an option left in a script can't drop them.
+    pub fn open(&mut self) -> Result {
+        let iqn = &self.iqn;
+        if self.has_list() {
+            return Error::refused(format!(
+                "{iqn} has accounts or initiators: to admit everybody, run 'pstorage-iscsi set -t {iqn} --no-users \
+                 --any-initiator --open'"
+            ));
+        }
+        self.admission = Admission::Open;
+        Ok(())
+    }
+
+    /// Fails if nobody could log in. No started target is in that state.
+    pub fn check_admits_somebody(&self) -> Result {
+        if self.has_list() || self.is_open() {
+            return Ok(());
+        }
+        let iqn = &self.iqn;
+        Error::refused(format!(
+            "nobody could log in to {iqn}: give it an account with 'pstorage-iscsi set -t {iqn} -u USER' or an initiator \
+             with 'set --initiator IQN', or add --open to admit everybody who reaches its address"
+        ))
     }
 
     pub fn lun(&self, lun: u16) -> Result<&Lun> {

@@ -227,7 +227,7 @@ impl Store {
 
     pub fn target(&self, iqn: &str) -> Result<Target> {
         check_iqn(iqn)?;
-        self.read(iqn, "target").map_err(|error| match error.is_missing() {
+        self.read(iqn, "target").map(legacy::with_admission).map_err(|error| match error.is_missing() {
             true => {
                 Error::Refused(format!("there is no target {iqn}: 'pstorage-iscsi list' lists the targets"))
             }

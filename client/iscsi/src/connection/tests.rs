@@ -18,9 +18,12 @@ impl Catalog for Targets {
             name: name.into(),
             portals: vec![("127.0.0.1:3260".into(), PortalGroup(1)), ("[::1]:3260".into(), PortalGroup(2))],
             blocks: [(0, block)].into(),
+            is_open: true,
             ..TargetInfo::default()
         };
-        vec![Arc::new(target("iqn.t", BlockSize::B4096)), Arc::new(target("iqn.u", BlockSize::B512))]
+        let of_another =
+            TargetInfo { initiators: vec!["iqn.other".into()], ..target("iqn.v", BlockSize::B512) };
+        [target("iqn.t", BlockSize::B4096), target("iqn.u", BlockSize::B512), of_another].map(Arc::new).into()
     }
 }
 
@@ -506,6 +509,7 @@ fn targets_are_told() {
     assert_eq!(b.got().0, 0x3f, "no commands in discovery");
     let mut b = Bench::normal("");
     assert_eq!(ask(&mut b, 1, NO_TAG, b"SendTargets=\0").2, all[..all.len() / 2]);
+    assert_eq!(ask(&mut b, 1, NO_TAG, b"SendTargets=iqn.v\0").2, "");
     assert_eq!(ask(&mut b, 1, NO_TAG, b"X=1\0").2, "X=NotUnderstood\0");
     // An answer longer than a PDU.
     let mut b = Bench::login("SessionType=Discovery\0MaxRecvDataSegmentLength=512\0");

@@ -302,6 +302,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
                 wire::mds_api::Export { host: "old".into(), program: "gateway".into(), has_failover: true };
             f.unserved = vec![("/disk".into(), export)]
         }),
+        (TargetOpen, "degraded", "everybody: /iscsi/iqn.a", |_, f| {
+            f.open_targets = vec!["/iscsi/iqn.a".into()]
+        }),
         (SnapshotFailed, "degraded", "failed: /vms (quota)", |_, f| {
             f.failed_snapshots = vec![("/vms".into(), Some("quota".into()))]
         }),

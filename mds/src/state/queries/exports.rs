@@ -3,6 +3,7 @@
 use crate::state::State;
 use crate::state::namespace::Namespace;
 use crate::state::ops::SetProperty;
+use std::collections::BTreeSet;
 use wire::FileId;
 use wire::mds_api::{Export, FileKind};
 
@@ -45,6 +46,21 @@ pub fn exports_except<'a>(
         properties.files_with(name).filter_map(move |(file, value)| Some((file, parse(name, value)?)))
     });
     rows.filter(|(file, _)| is_live_file(state.namespace(), *file))
+}
+
+/// The directories of the started iSCSI targets that have no accounts and no initiators, and that no administrator has opened.
+/// Their records are the JSON of `iscsi_records::record::Target`.
+pub fn targets_left_open(state: &State) -> impl Iterator<Item = FileId> {
+    let namespace = state.namespace();
+    let luns = exports_except(state, |_, program| program != "pstorage-iscsid").map(|(lun, _)| lun);
+    let directories: BTreeSet<FileId> = luns.flat_map(|lun| namespace.directories_of(lun)).collect();
+    directories.into_iter().filter(move |directory| {
+        let record = namespace.get(*directory).and_then(|inode| inode.xattr("trusted.iscsi.target"));
+        let record = record.and_then(|record| str::from_utf8(record).ok()).unwrap_or_default();
+        record.contains(r#""users":[]"#)
+            && record.contains(r#""initiators":[]"#)
+            && !record.contains(r#""admission":"open""#)
+    })
 }
 
 /// The files that one program of one host exports, those in the trash too.

@@ -42,6 +42,7 @@ pub(crate) use chunks::{
 };
 pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
+    targets_left_open,
 };
 pub(crate) use families::{
     NEIGHBOURS, extent_sharers, extent_sources, homes_of_related_clones, kept_extent_sources,

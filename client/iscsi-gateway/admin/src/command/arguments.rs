@@ -130,7 +130,7 @@ pub struct Changes {
     /// Account that may log in (CHAP); may be repeated, and replaces the previous ones.
     #[arg(short = 'u', long = "user")]
     pub(super) users: Vec<String>,
-    /// Allow logins without CHAP.
+    /// Remove the accounts: the named initiators log in without CHAP.
     #[arg(long, conflicts_with = "users")]
     pub(super) no_users: bool,
     /// Account with which the target proves itself to initiators that ask for it.
@@ -141,9 +141,12 @@ pub struct Changes {
     /// Initiator that may log in; may be repeated, and replaces the previous ones.
     #[arg(long = "initiator", value_name = "IQN")]
     pub(super) initiators: Vec<String>,
-    /// Let any initiator log in.
+    /// Remove the named initiators: any initiator with an account may log in.
     #[arg(long, conflicts_with = "initiators")]
     pub(super) any_initiator: bool,
+    /// Admit everybody who reaches the target's address. It must have no accounts or initiators left.
+    #[arg(long, conflicts_with_all = ["users", "initiators"])]
+    pub(super) open: bool,
     /// Warn initiators when less than this part of the cluster's space is free; 0: never.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=99))]
     pub(super) low_room: Option<u8>,
@@ -172,10 +175,16 @@ pub enum Command {
         #[arg(short = 't', long = "target", value_name = "IQN")]
         target: Option<String>,
     },
-    /// Serves a target on this host, now and whenever its gateway starts.
+    /// Serves a target on this host, now and whenever its gateway starts. It needs an account or an initiator (see set).
     ///
     /// Example: pstorage-iscsi -c pcs1 start -t vm1
-    Start(OfTarget),
+    Start {
+        #[command(flatten)]
+        of: OfTarget,
+        /// Admit everybody who reaches the target's address, from now on.
+        #[arg(long)]
+        open: bool,
+    },
     /// Stops serving a target on this host. Initiators fail over to other hosts on which it is started, if any.
     Stop(OfTarget),
     /// Adds this host to those through which a target can be reached.
