@@ -179,7 +179,11 @@ impl Master {
             .leases_of_file(file)
             .iter()
             .any(|held| held.id == lease && self.sessions.is_ending(held.client));
-        if expires || self.expiries.is_pending(lease) { wait(Wait::Tick) } else { Ok(()) }
+        if expires || self.expiries.is_pending(lease) {
+            wait(Wait::File { file, within: MAKE_WAY })
+        } else {
+            Ok(())
+        }
     }
 
     /// The checks that only one kind of request has.
