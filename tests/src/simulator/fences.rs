@@ -140,21 +140,20 @@ fn await_expiry(stage: &mut Stage) -> Result<(), String> {
 pub fn lease_expires_unknown_to_primary(seed: u64) -> Result<(), String> {
     let mut stage = stage_with_writer(seed)?;
     let primary = Cs(stage.replicas()?[0]);
-    stage.cut(Client(0), (0..3).map(Mds));
-    stage.wait_ms(17_000)?;
-    stage.cut(primary, (0..3).map(Mds));
     let [writer_ip, primary_ip] = [Client(0), primary].map(|place| stage.cluster.ip(place));
-    stage.cluster.world.cut(writer_ip, primary_ip);
+    stage.cluster.world.speeds.tcp_patience = (Duration::from_secs(60), Duration::from_secs(90));
+    stage.isolate(Client(0));
     stage.begin_write(0..1, 2)?;
+    stage.cluster.crash(Client(0), CrashKind::Process);
+    stage.wait_ms(17_500)?;
+    stage.cut(primary, (0..3).map(Mds));
     await_expiry(&mut stage)?;
     if seed % 2 == 1 {
         stage.cluster.restart_master()?;
     }
     stage.open(stage.cluster.admin, LeaseMode::Read)?;
-    stage.verify()?;
     stage.cluster.world.heal(writer_ip, primary_ip);
     stage.wait_ms(2500)?;
-    stage.cluster.crash(Client(0), CrashKind::Power);
     stage.finish()
 }
 

@@ -424,12 +424,12 @@ fn a_client_of_a_port_does_not_continue_on_a_disk_that_was_rolled_back_while_the
         let mut served = serve_port(&c, port, &[]);
         let (_connection, error) = write();
         assert_eq!(error, 0, "an unchanged disk");
-        c.admin(&["snapshot", "create", "/vm.raw", &format!("s{restart}")]).ok();
+        c.admin(&["snapshot", "create", "/vm.raw", &format!("s{restart}")]);
         served.signal("-TERM");
         served.0.wait().expect("it ends");
     }
     wait_until("the rollback", 3 * TIMEOUT, || {
-        c.try_admin(&["snapshot", "rollback", "-y", "/vm.raw", "s0"]).code == 0
+        c.try_admin(&["snapshot", "rollback", "/vm.raw", "s0", "--yes"]).code == 0
     });
     let _served = serve_port(&c, port, &[]);
     assert_eq!(write().1, libc::EIO);

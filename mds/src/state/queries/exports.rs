@@ -54,7 +54,7 @@ pub fn targets_left_open(state: &State) -> impl Iterator<Item = FileId> {
     let namespace = state.namespace();
     let luns = exports_except(state, |_, program| program != "pstorage-iscsid").map(|(lun, _)| lun);
     let directories: BTreeSet<FileId> = luns.flat_map(|lun| namespace.directories_of(lun)).collect();
-    directories.into_iter().filter(|directory| {
+    directories.into_iter().filter(move |directory| {
         let record = namespace.get(*directory).and_then(|inode| inode.xattr("trusted.iscsi.target"));
         let record = record.and_then(|record| str::from_utf8(record).ok()).unwrap_or_default();
         record.contains(r#""users":[]"#)
