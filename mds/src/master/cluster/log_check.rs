@@ -111,8 +111,8 @@ impl Master {
         }
         let overdue = self.log_check.overdue();
         match (&request, &mut self.log_check.search) {
-            (&Request::Cs(CsRequest::Register { cs, shard, .. }), Some(search)) if shard == ShardIndex(0) => {
-                if search.called(cs, cx.now()) {
+            (&Request::Cs(CsRequest::Register { cs, shard, .. }), Some(search)) => {
+                if shard == ShardIndex(0) && search.called(cs, cx.now()) {
                     self.log_check.ask(requester.conn, cs, shard, cx);
                 }
             }
