@@ -3,7 +3,7 @@
 //! path"). Decisions only: `links.rs` makes the connections.
 
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -13,6 +13,26 @@ const NEXT_RELAY_AFTER: Duration = Duration::from_millis(300);
 const HASTY_TRIES: usize = 2;
 /// Pause between tries of the direct path while a relay is in use.
 const NEXT_DIRECT_AFTER: Duration = Duration::from_secs(1);
+
+/// The relay for this try. A server that is not `is_apart` shares a host with the lane or the shard, and so their link: it
+/// gets only every fourth try, in case nothing else is reached. No try repeats the one before while there is a choice, because
+/// a server in the lane's own room may be cut off from the shard too.
+pub(super) fn relay_in_turn(
+    candidates: impl Iterator<Item = SocketAddr>,
+    is_apart: impl Fn(SocketAddr) -> bool,
+    tries: usize,
+) -> Option<SocketAddr> {
+    let mut seen = BTreeSet::new();
+    let (apart, near): (Vec<_>, Vec<_>) =
+        candidates.filter(|addr| seen.insert(*addr)).partition(|addr| is_apart(*addr));
+    let (servers, turn) = match (apart.is_empty(), near.is_empty()) {
+        (true, _) => (near, tries),
+        (_, true) => (apart, tries),
+        _ if tries % 4 == 3 => (near, tries / 4),
+        _ => (apart, tries - tries / 4),
+    };
+    turn.checked_rem(servers.len()).map(|index| servers[index])
+}
 
 #[derive(Default)]
 struct Detour {
@@ -87,5 +107,25 @@ impl Detours {
             let retry_at = now.after(NEXT_DIRECT_AFTER);
             self.by_addr.insert(addr, Detour { spare: None, retry_at, tries: old.tries, is_relayed });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The ports of the first tries. Those from 10 on are on the host of the lane or the shard.
+    fn turns(ports: &[u16]) -> Vec<u16> {
+        let candidates = || ports.iter().map(|port| SocketAddr::from(([10, 0, 0, 1], *port)));
+        let chosen = (0..8).filter_map(|tries| relay_in_turn(candidates(), |addr| addr.port() < 10, tries));
+        chosen.map(|addr| addr.port()).collect()
+    }
+
+    #[test]
+    fn relays_on_other_hosts_come_first_and_take_turns() {
+        assert_eq!(turns(&[1, 2, 1, 3]), [1, 2, 3, 1, 2, 3, 1, 2]);
+        assert_eq!(turns(&[10, 1, 2, 11]), [1, 2, 1, 10, 2, 1, 2, 11]);
+        assert_eq!(turns(&[10, 11]), [10, 11, 10, 11, 10, 11, 10, 11]);
+        assert!(turns(&[]).is_empty());
     }
 }

@@ -14,7 +14,7 @@
 use super::attempt::{End, Loss, Sent, Target};
 use super::cached_lease::Shared;
 use super::chunks::Chunks;
-use super::detours::Detours;
+use super::detours::{Detours, relay_in_turn};
 use super::flight::{Flight, Hedge};
 use super::overdue::waiting_for;
 use super::slots::Slots;
@@ -309,13 +309,9 @@ impl Links {
             self.by_conn.values().filter(|link| link.dialer.is_open()).map(|link| (link.cs, link.addr));
         let may_relay =
             |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
-        let candidates: Vec<_> = replicas.chain(connected).filter(may_relay).collect();
-        // A server on either host is behind the same link. Every other try takes any, in case nothing else is reached.
-        let first = tries / 2 % candidates.len().max(1);
-        let mut in_turn = candidates[first..].iter().chain(&candidates[..first]);
+        let candidates = replicas.chain(connected).filter(may_relay).map(|(_, addr)| addr);
         let is_apart = |addr: SocketAddr| addr.ip() != server.addr.ip() && !io.is_local(addr.ip());
-        let chosen = in_turn.find(|(_, addr)| tries % 2 == 1 || is_apart(*addr));
-        if let Some(&(_, via)) = chosen.or(candidates.get(first)) {
+        if let Some(via) = relay_in_turn(candidates, is_apart, tries) {
             let conn = self.open(io, server.cs, server.addr, Some((via, map.chunk)));
             self.detours.spare_began(server.addr, conn);
         }
