@@ -18,7 +18,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
-use vhost::blk::S_OK;
+use vhost::blk::{S_IOERR, S_OK};
 use vhost::driver::Driver;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,9 +120,12 @@ fn a_read_only_guest_outlasts_its_lease_unless_somebody_has_written_meanwhile() 
     });
     driver.queues[0].ring.read(0, 0, BLOCK);
     driver.queues[0].kick();
-    wait_until("the server fences the guest", TIMEOUT, || {
-        assert_eq!(driver.queues[0].ring.next_used(), None, "the guest has continued");
-        fs::read_to_string(server.socket.with_extension("log")).unwrap().contains("vhost_guest_fenced")
+    // A read that meets the loss fails. One that comes after the server has fenced the guest stays unanswered.
+    wait_until("the guest has lost its disk", TIMEOUT, || {
+        let log = fs::read_to_string(server.socket.with_extension("log")).unwrap();
+        let answer = driver.queues[0].ring.next_used();
+        assert!(answer.as_ref().is_none_or(|used| used.status == S_IOERR), "the guest has continued");
+        answer.is_some() || log.contains("vhost_guest_fenced")
     });
 }
 

@@ -116,17 +116,19 @@ pages[0] = 1; print(os.lseek(fd, 0, os.SEEK_HOLE) >> 12)";
 }
 
 #[test]
-fn tar_keeps_a_file_whose_only_data_is_in_mapped_pages() {
+fn a_file_whose_only_data_is_in_mapped_pages_has_a_block_and_tar_keeps_it() {
     let Ok(python) = Debian::with(&["python3"]) else { return skipped("there is no Python") };
     let c = small("mapped-tar");
+    // A file that the mount creates has a chunk from the start.
+    c.admin(&["volume", "create", "/file", "8M"]);
     let script = "import mmap, os
-open('file', 'w').truncate(8 << 20); os.stat('file')
+print(os.stat('file').st_blocks)
 fd = os.open('file', os.O_RDWR); pages = mmap.mmap(fd, 0); os.close(fd)
-pages[5 << 20:(5 << 20) + 6] = b'marker'
+pages[5 << 20:(5 << 20) + 6] = b'marker'; print(os.stat('file').st_blocks)
 print(os.popen('tar -cS file | tar -xO').read().find('marker') >> 20)";
     let line = format!("{} -c \"$0\"", python.command("python3"));
     let found = run_command(Command::new("sh").args(["-c", &line, script]).current_dir(c.mnt("")));
-    assert_eq!(found.ok(), "5\n");
+    assert_eq!(found.ok(), "0\n8\n5\n");
 }
 
 #[test]
