@@ -317,8 +317,8 @@ fn named_base(link: &mut MdsLink, chunk: ChunkId) -> ChunkId {
 }
 
 /// Interrupts a rebase of `/disk`, before or after its header has changed: the old base loses two fragments, and the new one
-/// loses one. Returns the disk's contents and the lost servers.
-fn lose_old_base(c: &Cluster, names_new_base: bool) -> (Vec<u8>, Vec<String>) {
+/// loses one. Returns the disk's contents, the lost servers, and a server that it has added.
+fn lose_old_base(c: &Cluster, names_new_base: bool) -> (Vec<u8>, Vec<String>, Running) {
     let config = client::setup::load(c.dir.path("etc").as_ref(), "local").unwrap();
     let mut link = MdsLink::new(&config.cluster, config.credentials, &config.mds);
     let mut image = pattern(1, 2048);
@@ -333,16 +333,20 @@ fn lose_old_base(c: &Cluster, names_new_base: bool) -> (Vec<u8>, Vec<String>) {
     c.admin(&["set-attr", "/disk", "encoding=2+1"]);
     c.admin(&["encode", "--wait", "/disk"]);
     let chunk = ChunkId(first_chunk(c, "/disk")["chunk"].as_u64().unwrap());
+    // Its free space attracts a fragment of the new base.
+    let dir = c.dir.path("cs4");
+    c.admin(&["make-cs", "-r", &dir, "-a", "127.0.0.1", "--shards", "1", "--capacity", "4G", "-s", "4M"]);
+    let added = start(c, "cs4");
     // Placement is free to give the new base the servers of the old one, and a slow test can miss its moment.
     for round in 2..12 {
+        c.admin(&["set-config", "mds.encode.after=3600"]);
         let (old_base, before) = (named_base(&mut link, chunk), first_chunk(c, "/disk"));
         let epoch = link.chunk_map(chunk).unwrap().unwrap().epoch;
         for at in (0..8).map(|nth| nth * MIB) {
             image[at..][..96 * 4096].copy_from_slice(&pattern(round, 96));
             write_at(c, "disk", at, &image[at..][..96 * 4096]);
         }
-        c.admin(&["set-config", "mds.repl.max_rate=2"]);
-        c.admin(&["encode", "/disk"]);
+        c.admin(&["set-config", "mds.repl.max_rate=2", "mds.encode.after=1"]);
         // One epoch begins the seal, and the next one the rebase.
         wait_until("the new base", LONG, || link.chunk_map(chunk).unwrap().unwrap().epoch.0 >= epoch.0 + 2);
         let (old, overlay) = (servers_of(&before["coding"]["fragments"]), servers_of(&before["replicas"]));
@@ -359,7 +363,7 @@ fn lose_old_base(c: &Cluster, names_new_base: bool) -> (Vec<u8>, Vec<String>) {
         if lost.len() == 2 && (named_base(&mut link, chunk) != old_base) == names_new_base {
             c.kill_all(&lost);
             lost.iter().for_each(|cs| wait_for_status(c, cs, "offline"));
-            return (image, lost);
+            return (image, lost, added);
         }
         c.admin(&["set-config", "mds.repl.max_rate=0"]);
         wait_until("the rebase to end", LONG, || first_chunk(c, "/disk")["coding"]["stage"] == "coded");
@@ -369,8 +373,8 @@ fn lose_old_base(c: &Cluster, names_new_base: bool) -> (Vec<u8>, Vec<String>) {
 
 #[test]
 fn a_chunk_that_reads_its_new_base_needs_no_salvage() {
-    let c = cluster("salvage-rebased", 4);
-    let (image, lost) = lose_old_base(&c, true);
+    let c = cluster("salvage-rebased", 3);
+    let (image, lost, _added) = lose_old_base(&c, true);
     assert_eq!(c.json(&["salvage", "/disk", "--yes"])["files"], json!([]));
     assert!(read(&c.mnt("disk")) == image);
     wait_until("the old base to be left", LONG, || !c.try_admin(&["health"]).text.contains("FRAGMENTS_LOST"));
@@ -379,8 +383,8 @@ fn a_chunk_that_reads_its_new_base_needs_no_salvage() {
 
 #[test]
 fn the_new_base_of_a_rebase_stands_in_for_the_old_one() {
-    let c = cluster("salvage-rebasing", 4);
-    let (image, lost) = lose_old_base(&c, false);
+    let c = cluster("salvage-rebasing", 3);
+    let (image, lost, _added) = lose_old_base(&c, false);
     let done = c.json(&["salvage", "/disk", "--yes"]);
     assert_eq!((&done["salvaged"], &done["files"][0]["lost"]), (&json!(1), &json!([])), "{done}");
     assert!(read(&c.mnt("disk")) == image, "without {lost:?}");
