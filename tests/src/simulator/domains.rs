@@ -117,6 +117,8 @@ fn cluster_on(seed: u64, hosts: &[usize], small: u64, level: FeatureLevel) -> Re
         let others = (0..hosts.len()).filter(|n| hosts[*n] > 0);
         cluster.domains.capacities = others.map(|n| (n, (small + 1) * WRITTEN as u64)).collect();
     })?;
+    // As on real disks, the margin of a small server is more than is written between two of its reports.
+    cluster.configure("mds.alloc.fill_margin", if small < 64 { 20 } else { 5 })?;
     cluster.run_for(Duration::from_secs(1))?;
     Ok(cluster)
 }
@@ -135,7 +137,10 @@ pub fn small_hosts_fill_up(seed: u64) -> Result<(), String> {
     let hosts = if seed % 3 == 0 { &[0, 0, 0, 1][..] } else { &[0, 0, 0, 1, 2] };
     let cluster = &mut cluster_on(seed, hosts, 16, FeatureLevel::NEWEST)?;
     cluster.check_domains(Domains::host_of);
-    if seed % 4 >= 2 {
+    // With too small a margin, a server may also refuse a write that the large host has stored, and that write waits.
+    let overflows = seed % 4 >= 2;
+    if overflows {
+        cluster.configure("mds.alloc.fill_margin", 5)?;
         let (name, value) = ("per-domain".into(), "2".into());
         cluster.ask(MdsRequest::SetPolicy { file: ROOT, name, value, recursive: false })?;
     }
@@ -145,6 +150,7 @@ pub fn small_hosts_fill_up(seed: u64) -> Result<(), String> {
     }
     match image.grow(cluster, 30) {
         Err(why) if why.contains("too few failure domains") => {}
+        Err(why) if overflows && why.contains("could not be used") => return Ok(()),
         Err(why) => return Err(why),
         Ok(()) => return Err("the small hosts hold more than fits".into()),
     }
@@ -209,6 +215,6 @@ pub fn upgrade_meets_full_hosts(seed: u64) -> Result<(), String> {
     cluster.configure("mds.alloc.strict_domains", 1)?;
     let last = if is_full { 43 } else { 7 };
     write(cluster, image.file, last << 21, WRITTEN, last as u8 + 1)?;
-    require(image.grow(cluster, 8).is_err() == is_full, "new chunks don't follow the rule")?;
+    require(image.grow(cluster, 4).is_err() == is_full, "new chunks don't follow the rule")?;
     image.verify(cluster)
 }

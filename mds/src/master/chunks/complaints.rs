@@ -22,7 +22,9 @@ const HANGS_US: u64 = 5_000_000;
 enum Reason {
     /// The replica lacks writes.
     Outdated,
-    /// The replica has answered with a status.
+    /// The replica has no space for data that the others hold.
+    Full,
+    /// It has answered with another status.
     Refused,
     /// Any other text: the network may be the cause.
     Path,
@@ -33,6 +35,7 @@ impl Reason {
         let mut statuses = (0..=u8::MAX).filter_map(|number| Status::from_repr(number.into()));
         match text {
             BEHIND | EMPTY => Reason::Outdated,
+            _ if text == Status::NoSpace.text() => Reason::Full,
             _ if statuses.any(|status| status.text() == text) => Reason::Refused,
             _ => Reason::Path,
         }
@@ -84,10 +87,10 @@ impl Complaints<'_> {
                 suspects.iter().copied().filter(|cs| *cs != primary && view.role_of(*cs).is_some()).collect();
             // Only the current primary may change the set; others are answered with the current one.
             if view.epoch == report.epoch && view.primary() == Some(primary) {
-                let screened = if reason == Reason::Path {
-                    self.split.screen(&view, &cs, servers)
-                } else {
-                    Screened::Counts
+                let screened = match reason {
+                    Reason::Path => self.split.screen(&view, &cs, servers),
+                    Reason::Full if servers.hold_needed_domain(&view, &cs) => Screened::Waits,
+                    _ => Screened::Counts,
                 };
                 changes.extend(match screened {
                     Screened::Counts => primary_around(&view, &cs, servers)

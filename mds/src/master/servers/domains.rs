@@ -43,6 +43,15 @@ impl Servers<'_> {
             && (!self.chunk_lacks_domains(view, left, is_stopped) || loses_no_domain())
     }
 
+    /// Whether these replicas are the chunk's last in a failure domain that a new chunk would need. A domain that is only
+    /// full is not excused, under `per-domain` either.
+    pub fn hold_needed_domain(self, view: &ChunkView, replicas: &[CsId]) -> bool {
+        let all: Vec<CsId> = view.in_sync().collect();
+        let left: Vec<CsId> = view.in_sync().filter(|cs| !replicas.contains(cs)).collect();
+        let spread = |set: &[CsId]| queries::spread(self.state.cluster(), &view.policy, set);
+        spread(&left) < spread(&all) && self.lack_domains(&view.policy, &left)
+    }
+
     /// Whether writes wait for a failure domain that they no longer need: it has left the cluster or is excused, or an
     /// attribute has changed.
     pub fn awaits_domain_in_vain(self, view: &ChunkView) -> bool {
