@@ -100,9 +100,12 @@ impl Replay {
     }
 }
 
-/// The recording release has no `per-domain`, and another name for a chunk's policy.
+/// The recording release has no `per-domain`, no chunk that lacks domains, and another name for a chunk's policy.
 fn as_recorded(outcome: &str) -> String {
-    outcome.replace(": Policy {", ": ReplicaPolicy {").replace(", per_domain: 0 }", " }")
+    outcome
+        .replace(": Policy {", ": ReplicaPolicy {")
+        .replace(", per_domain: 0 }", " }")
+        .replace(", lacks_domains: false }", " }")
 }
 
 fn split<const N: usize>(fields: &str) -> [&str; N] {
