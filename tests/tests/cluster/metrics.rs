@@ -149,8 +149,9 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     assert_eq!(sum(&after[0], "pstorage_mds_is_master", "cluster=\"local\""), 1.0);
     assert_eq!(sum(&after[0], "pstorage_cluster_cs", "state=\"active\""), 2.0);
     assert_eq!(sum(&after[0], "pstorage_cluster_health", ""), 1.0, "one state holds: {after:#?}");
-    assert_eq!(sum(&after[0], "pstorage_cluster_volumes", ""), 3.0);
-    assert_eq!(sum(&after[0], "pstorage_cluster_provisioned_bytes", ""), 10.0 * MIB as f64);
+    // `/disk` counts although it is small, because the daemon serves it.
+    assert_eq!(sum(&after[0], "pstorage_cluster_volumes", ""), 4.0);
+    assert_eq!(sum(&after[0], "pstorage_cluster_provisioned_bytes", ""), (10 * MIB + 512) as f64);
     assert_eq!(sum(&after[0], "pstorage_cluster_volume_size_bytes", r#"path="/vms/a\"b""#), MIB as f64);
     assert_eq!(sum(&after[0], "pstorage_cluster_volume_status", r#"path="/f",health="healthy""#), 1.0);
     // Chunks that were allocated ahead may go between the two answers.

@@ -88,7 +88,9 @@ impl Lister<'_> {
                 return Some(files.map(|attr| attr.allocated_bytes).fold(0, u64::saturating_add));
             };
             self.work += 1;
-            if state.snapshots().counterpart_of(frozen).is_some_and(|file| state.namespace().contains(file)) {
+            // A file in the trash counts as removed: the snapshot goes on holding its data when it expires.
+            let is_named = |file| state.namespace().link_count(file) > 0;
+            if state.snapshots().counterpart_of(frozen).is_some_and(is_named) {
                 continue;
             }
             let path = walk.path();
