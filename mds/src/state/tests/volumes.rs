@@ -34,11 +34,12 @@ impl Bench {
     fn extend_by(&mut self, path: &str, indexes: std::ops::Range<u32>) {
         let file = self.at(path);
         let lease = opened(self.open(ME, file, LeaseMode::Write));
-        let placements = indexes.clone().map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
-        self.ask(
-            ME,
-            Op::Allocate { file, lease, first: indexes.start, count: indexes.len() as u32, placements },
-        );
+        for first in indexes.clone().step_by(1024) {
+            let end = indexes.end.min(first + 1024);
+            let placements = (first..end).map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
+            let allocated = self.ask(ME, Op::Allocate { file, lease, first, count: end - first, placements });
+            assert!(matches!(allocated, Reply::Maps(_)), "{allocated:?}");
+        }
         let chunk_bytes = u64::from(self.state.attr(file).unwrap().chunk_bytes);
         self.release(ME, file, lease, Some(u64::from(indexes.end) * chunk_bytes));
     }
