@@ -110,6 +110,14 @@ impl Archiver {
         due.into_iter().filter_map(|cs| self.advance(cs, goal, source, io)).collect()
     }
 
+    /// In place of [`Archiver::tick`], for a master that must not write.
+    pub fn list(&mut self, now: Timestamp) -> Commands {
+        self.servers
+            .values_mut()
+            .filter_map(|holder| Some((holder.conn(), holder.first_command(now)?)))
+            .collect()
+    }
+
     pub fn on_reply(
         &mut self,
         (cs, conn): (CsId, ConnId),

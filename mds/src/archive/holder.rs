@@ -147,6 +147,15 @@ impl Holder {
         self.failures += 1;
     }
 
+    /// The list of its slots, unless that is known or on its way.
+    pub fn first_command(&mut self, now: Timestamp) -> Option<ArchiveCommand> {
+        if self.slots.is_some() || self.asked.is_some() {
+            return None;
+        }
+        self.asked = Some((now, false));
+        Some(ArchiveCommand::List)
+    }
+
     /// `is_chosen`: it is to hold a copy. Another server gets the log only until the chosen ones have their copies.
     pub fn next_command(
         &mut self,

@@ -124,7 +124,7 @@ pub(super) const KEYS: &[Key] = &[
         most: 9,
         unit: "chunk servers, 0 = off",
         meaning: "This many chunk servers hold an archive of the metadata, for a recovery from the loss of all \
-        metadata servers.",
+        metadata servers, and to reveal old copies of them.",
     },
     Key {
         name: BACKUP_MAX_AGE_HOURS,

@@ -51,8 +51,10 @@ impl Archiving {
     }
 
     pub fn tick(&mut self, pool: &Pool, registry: &CsRegistry, cx: &mut Context<'_>) {
-        // A state that is an old copy must not replace the archive of a newer one.
-        if !registry.is_old_copy() {
+        // A state that is an old copy must not replace the archive of a newer one. Its heads will stop this master.
+        if registry.is_old_copy() {
+            send(self.archiver.list(cx.now()), cx);
+        } else {
             let (source, io) = source(cx);
             let commands = self.archiver.tick(pool.servers(), registry.in_grace(io.now()), source, io);
             send(commands, cx);
