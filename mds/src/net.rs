@@ -681,7 +681,7 @@ impl Net {
             Dialed::Nothing | Dialed::Proved => Vec::new(),
             Dialed::Frame(frame) => match (self.lines.get(&id).and_then(|line| line.peer), frame.head.kind) {
                 // The other end does not know this server's address, and answers here.
-                (Some(peer), Kind::Raft | Kind::RaftSnapshotTaken | Kind::Ping) => {
+                (Some(peer), Kind::Raft | Kind::RaftSnapshotTaken) => {
                     vec![NetEvent::Frame { conn, peer, frame }]
                 }
                 (_, kind) => self.drop_conn(conn, &format!("unexpected {kind:?}"), io),

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use wire::{MdsId, Status};
 
 pub(super) const MARK_OP: OpId = OpId(0x04 << 56 | 0x180);
-/// The status of the last ping of a master whose log is outdated.
+/// The status of the empty raft frame with which a master says that its log is outdated.
 pub(super) const OUTDATED_STATUS: Status = Status::StaleHandle;
 /// After 30 days, lost servers learn it only if they or a chunk server make the connection.
 const CALL_FOR_MS: u64 = 30 * 24 * 3_600_000;

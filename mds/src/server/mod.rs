@@ -452,10 +452,9 @@ impl Server {
 
     /// The followers stop too. They have the same log, and the next master would take it for checked.
     fn stop_as_outdated(&mut self, reason: &str, io: &mut dyn Io) {
-        let head = Head { status: fence::OUTDATED_STATUS, ..Head::new(Kind::Ping, 0) };
-        let ping = Frame::new(head, &wire::encode!(&self.usage.load), Buf::empty());
+        let notice = Frame::bare(Head { status: fence::OUTDATED_STATUS, ..Head::new(Kind::Raft, 0) });
         for (mds, _) in self.consensus.members() {
-            self.net.send_to(mds, &ping, io);
+            self.net.send_to(mds, &notice, io);
         }
         self.fence.mark_outdated(reason, &self.config.control, io);
     }
@@ -745,9 +744,6 @@ impl Server {
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();
-                if frame.head.status == fence::OUTDATED_STATUS {
-                    self.master_is_outdated(mds, io);
-                }
                 if let (Some(master), cx) = self.with_context(io) {
                     master.quorum().pinged(mds, load, frame.head.status == Status::NoSpace, &cx);
                 }
@@ -823,6 +819,10 @@ impl Server {
     }
 
     fn on_raft(&mut self, from: MdsId, frame: &Frame, io: &mut dyn Io) -> Result<(), String> {
+        if frame.head.status == fence::OUTDATED_STATUS {
+            self.master_is_outdated(from, io);
+            return Ok(());
+        }
         let message = codec::decode_message(&frame.meta).map_err(|e| format!("raft message: {e}"))?;
         self.peer_heard = io.now();
         let term = message.term;
