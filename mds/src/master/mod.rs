@@ -194,6 +194,8 @@ impl Master {
         }
         assert!(!cx.state.is_below_oldest_level(), "a master serves at feature level {}", cx.state.level());
         self.expect_peers(cx);
+        // Before the search: if this server has moved, the chunk servers find it only by its recorded address.
+        cluster::quorum::complete_first_quorum(cx);
         self.log_check.begin(cx);
         if self.log_check.is_searching() { self.dispatch_early(cx) } else { self.take_office(cx) }
     }
@@ -215,7 +217,6 @@ impl Master {
     fn take_office(&mut self, cx: &mut Context<'_>) {
         self.ready = true;
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master");
-        cluster::quorum::complete_first_quorum(cx);
         cluster::nodes::complete_foundation(cx);
         cluster::encryption::propose_default(cx.state.level(), cx);
         let message = format!("MDS#{} at {} became master", cx.me, cx.config.control.addr);

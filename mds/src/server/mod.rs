@@ -827,7 +827,7 @@ impl Server {
         self.peer_heard = io.now();
         let term = message.term;
         self.step(from, message);
-        // A master proposes a command when it takes office, and none of its own before.
+        // A master proposes a command when it takes office. Before that it records at most a change of the servers.
         let is_led = self.consensus.is_leader() || self.consensus.leader() == Some(from);
         if is_led
             && term == self.consensus.term()
