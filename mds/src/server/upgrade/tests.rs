@@ -251,6 +251,11 @@ fn the_level_rises_only_when_all_can_follow_and_every_server_then_takes_a_snapsh
     q.world.run_for(Duration::from_secs(1));
     assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(Some(raised.level), true); 3]);
 
+    // The chunk server does not come again, so the next master must not wait for an archive.
+    let tool = q.tool(VERSION);
+    let off = MdsRequest::SetConfig { key: "mds.archive.copies".into(), value: "0".into() };
+    assert!(!matches!(q.ask(tool, &off), MdsReply::Failed { .. }));
+
     // The level is in the state: it stays even if no control file has it, and if it is repeated.
     q.hosts.into_iter().for_each(|host| q.world.crash(host, CrashKind::Power));
     (0..3).for_each(|n| q.start(n, RELEASED));

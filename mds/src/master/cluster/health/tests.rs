@@ -703,6 +703,7 @@ fn after_a_cold_start_without_chunk_servers_only_the_administrator_ends_the_wait
         "{reply:?}"
     );
     c.set("mds.archive.copies", 0);
+    c.run(1);
     c.ask(resolve);
     assert!(!is_raised(&mut c));
 }
