@@ -78,7 +78,7 @@ impl Site {
         keys::encrypt(&c);
         shell(&c, "echo other >mnt/other && p snapshot create /other o && p snapshot send /other o >stream")
             .ok();
-        let token = c.admin(&["make-token", "--role", "admin"]).trim().into();
+        let token = c.admin(&["make-token", "--api", "--role", "admin"]).trim().into();
         Site { api: Api::start(&c, &[]), token, c }
     }
 
