@@ -20,7 +20,8 @@ pub const OUTER_NETWORK: &str = "PSTORAGE_TEST_OUTER_NETWORK";
 /// The directory with all programs: the one that `cargo xtask` names, or else that of this test's profile.
 pub fn programs() -> PathBuf {
     if let Some(dir) = std::env::var_os("PSTORAGE_TEST_PROGRAMS") {
-        return dir.into();
+        // The kernel lists mounts by their real paths, and some lie below this directory.
+        return std::fs::canonicalize(&dir).unwrap_or_else(|_| dir.into());
     }
     static BUILD: Once = Once::new();
     BUILD.call_once(|| {

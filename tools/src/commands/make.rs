@@ -219,6 +219,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let nonce =
         new.nonce.map_or_else(|| stored_nonce(&nonce_path), Ok).map_err(shards::text::at(&nonce_path))?;
     let cs = ask_number(&mut link, nonce)?;
+    // Peers judge a server by its certificate, which may be older than the last set-role.
+    link.fetch_certificate();
     let mut control = CsControl {
         format: engine::control::format_at(link.cluster_info().level),
         service: "cs".into(),

@@ -193,6 +193,8 @@ pub(super) fn create_added_mds(
     let mut link = context.link_by(bootstrap)?;
     let mut others = link.members()?;
     let plain = has_chosen_plain(&mut link)?;
+    // Peers judge a server by its certificate, which may be older than the last set-role.
+    link.fetch_certificate();
     let id = add_member(&mut link, &others, addr, raft_addr)?;
     if let Some(max_count) = max_count {
         // The numbers tell hosts that join at the same time who was first.

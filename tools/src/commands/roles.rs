@@ -320,7 +320,7 @@ pub fn set_role(context: &Context, arguments: &SetRole) -> Outcome {
     }
 }
 
-/// Also stores this node's certificate if it has changed: no other command does that for a new role.
+/// Also stores this node's certificate if its role has changed, as the commands that make a server do.
 pub fn show_role(context: &Context) -> Outcome {
     let mut link = context.link()?;
     let list = link.ask(ask::OwnRights)?;
