@@ -38,6 +38,13 @@ impl Path {
         );
     }
 
+    fn is_late(&self, io: &dyn Io, timeout: Duration) -> bool {
+        let waited = self.dialer.silent_for(io.now());
+        // The handshake of TLS is a step of its own, but no event says when it begins.
+        let is_in_tls_handshake = || !self.is_connected && io.tcp_counts(self.dialer.conn()).is_some();
+        waited > timeout && (waited > 2 * timeout || !is_in_tls_handshake())
+    }
+
     fn time_out(&mut self, io: &mut dyn Io, timeout: Duration) {
         self.end(io, after_timeout(&self.round_trips, timeout));
     }
@@ -153,9 +160,11 @@ impl Probes {
         if std::mem::replace(&mut self.batches, batches) != batches {
             self.disk_has_answered(now);
         }
-        self.open_paths()
-            .filter(|path| path.dialer.silent_for(now) > timeout)
-            .for_each(|path| path.time_out(io, timeout));
+        for path in self.open_paths() {
+            if path.is_late(io, timeout) {
+                path.time_out(io, timeout);
+            }
+        }
         let has_ended = |probe: &mut Running| {
             probe.paths.iter().all(|path| path.state.is_some())
                 && (!probe.awaits_write || now.since(probe.began) > timeout)
