@@ -275,7 +275,7 @@ fn a_sync_of_everything_waits_for_what_was_acknowledged_and_reports_a_failure() 
         assert_eq!(rig.call(|done| Call::SyncAll { done }).succeeded(), Some(true));
         rig.grow_to(100);
         let synced = rig.call(|done| Call::SyncAll { done });
-        assert_eq!((synced.succeeded(), rig.asked_names()), (None, vec!["Extend"]));
+        assert_eq!((synced.succeeded(), rig.asked_names()), (None, vec!["extend"]));
         rig.answer(answer);
         assert_eq!(synced.succeeded(), Some(succeeds));
     }
