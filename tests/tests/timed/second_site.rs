@@ -167,7 +167,7 @@ fn cut_and_promote(cuts: u64) {
         std::thread::sleep(Duration::from_millis(400));
         arrived
     });
-    second.admin(&["mirror", "promote", "/vms"]).ok();
+    second.admin(&["mirror", "promote", "/vms", "--to-etc", &from]).ok();
     let [a, b] = ["a", "b"].map(|name| last_write(&second.vms().join(name)));
     println!("writes: {} at the first site, {a} and {b} in the copy\n{}", written.load(SeqCst), said());
     assert!(b >= arrived && (a == b || a == b + 1), "writes {a} and {b}, after {arrived} had arrived");
