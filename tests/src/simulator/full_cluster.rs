@@ -149,12 +149,19 @@ pub fn kept_snapshots_yield_to_new_data(seed: u64) -> Result<(), String> {
     cluster.set_property(ROOT, TRASH, "0")?;
     for (number, (name, chunks)) in (0..).zip([("empty", 0), ("older", 24), ("newer", 10)]) {
         let image = Image::new(cluster, name, chunks)?;
-        let clone =
-            MdsRequest::Clone { client: ClientId(0), file: image.file, parent: directory, name: name.into() };
-        cluster.ask(clone)?;
-        image.remove(cluster, name)?;
+        cluster.admin("close", |done| Call::Close { file: image.file, mode: LeaseMode::Write, done })?;
+        cluster.ask(MdsRequest::Rename {
+            client: ClientId(0),
+            from_parent: ROOT,
+            from_name: name.into(),
+            to_parent: directory,
+            to_name: name.into(),
+            no_replace: true,
+            exchange: false,
+        })?;
         cluster.keep_snapshot(directory, number)?;
-        cluster.admin("remove", |done| Call::Unlink { parent: directory, name: name.into(), done })?;
+        let (client, name) = (ClientId(0), name.into());
+        cluster.ask(MdsRequest::Unlink { client, parent: directory, name, directory: false })?;
     }
     let kept = |cluster: &mut Cluster| {
         ["kept-0", "kept-1", "kept-2"]
