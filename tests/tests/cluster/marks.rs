@@ -223,9 +223,19 @@ fn a_mirror_neither_sends_nor_promotes_what_is_in_doubt() {
     let (here, there) = (site.bare.dir.path("etc"), other.dir.path("etc"));
     let send =
         |site: &Site| site.admin(&["mirror", "run", "/vms", "--to", "local", "--to-etc", &there, "--once"]);
+    // A kept round would still have the chunks that the restored metadata names.
     let receive = || {
         other.try_admin(&[
-            "mirror", "run", "/theirs", "--to", "bare", "--to-etc", &here, "--once", "--keep", "1",
+            "mirror",
+            "run",
+            "/theirs",
+            "--to",
+            "bare",
+            "--to-etc",
+            &here,
+            "--once",
+            "--keep-for",
+            "0",
         ])
     };
     fs::create_dir(site.mnt("vms")).and_then(|()| fs::create_dir(other.mnt("theirs"))).unwrap();

@@ -64,7 +64,7 @@ fn check_not_writable(access: &Access, path: &str, is_this_side: bool) -> Result
         return unknown("here that is the name of this side".into());
     }
     let mirrors = access.link().and_then(|mut link| {
-        let directory = link.resolve(path)?.file;
+        let directory = link.ask(ask::Resolve { path: path.into() })?.file;
         link.ask(ask::ListMirrors { directory })
     });
     match mirrors {
