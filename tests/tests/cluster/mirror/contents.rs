@@ -92,6 +92,7 @@ fn users_snapshots_follow_their_files_through_renames_removals_and_a_failback() 
     // The first site still has snapshots of what the second one renames and removes.
     b.admin(&["mirror", "promote", "/vms", "--force"]);
     a.admin(&["snapshot", "create", "/vms/200", "unsent"]);
+    b.admin(&["snapshot", "delete", "/vms/200", &super::all_snapshots_of(&b, "/vms/200")[0]]);
     shell(&b, "p snapshot delete /vms/200 own && p snapshot delete /vms/left first").ok();
     shell(&b, "cd mnt/vms && rm -r 200 left && mkdir new && mv 101 new/102 && mv right 200").ok();
     write_at(&b.mnt("vms/new/102/disk"), 0, b"at the second site");
