@@ -1,7 +1,8 @@
 //! Golden samples of the messages about mirrors.
 
-use super::golden::Sample;
+use super::golden::{Sample, sample};
 use crate::mds_api::*;
+use crate::{ClientId, FileId};
 
 pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
@@ -19,7 +20,20 @@ pub(super) fn guard_samples() -> Vec<Sample> {
         variants!(MirrorRequest: Keep { client, file, id, name, keep_s }, SetConflict { client, directory, conflict }),
         variants!(MirrorConflict: Older, Newer),
     ];
-    lists.concat()
+    let (client, file) = (ClientId(1), FileId(2));
+    let whole = |name: &str, request: MirrorRequest| {
+        sample(format!("MdsRequest::Mirror {name}"), MdsRequest::from(request))
+    };
+    let conflict = |side| MirrorRequest::SetConflict { client, directory: file, conflict: Some(side) };
+    let messages = vec![
+        whole(
+            "Keep",
+            MirrorRequest::Keep { client, file, id: SnapshotId([3; 16]), name: "n".into(), keep_s: 4 },
+        ),
+        whole("SetConflict Older", conflict(MirrorConflict::Older)),
+        whole("SetConflict Newer", conflict(MirrorConflict::Newer)),
+    ];
+    [lists.concat(), messages].concat()
 }
 
 filled_with! {
