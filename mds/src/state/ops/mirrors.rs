@@ -40,7 +40,8 @@ pub enum MirrorOp {
     Hold { root: FileId, is_held: bool },
 
     // Level 10.
-    Keep { file: FileId, id: [u8; 16], name: String, keep_s: u64 },
+    // The box keeps the size of this enum, which is part of the bytes of the released variants.
+    Keep { file: FileId, id: Box<[u8; 16]>, name: String, keep_s: u64 },
     SetConflict { directory: FileId, is_older: Option<bool> },
 }
 
@@ -58,7 +59,7 @@ impl MirrorOp {
             MirrorRequest::Discard { client, parent, name } => (client, MirrorOp::Discard { parent, name }),
             MirrorRequest::Hold { client, root, is_held } => (client, MirrorOp::Hold { root, is_held }),
             MirrorRequest::Keep { client, file, id, name, keep_s } => {
-                (client, MirrorOp::Keep { file, id: id.0, name, keep_s })
+                (client, MirrorOp::Keep { file, id: Box::new(id.0), name, keep_s })
             }
             MirrorRequest::SetConflict { client, directory, conflict } => {
                 let is_older = conflict.map(|side| side == MirrorConflict::Older);
@@ -140,7 +141,7 @@ pub(in crate::state) fn mirror_op(
         MirrorOp::Hold { root, is_held } => {
             set_hold(tables.namespace, tables.leases, tables.snapshots, client, *root, *is_held)?
         }
-        MirrorOp::Keep { file, id, name, keep_s } => keep(tables, *file, *id, name, now_ms, *keep_s)?,
+        MirrorOp::Keep { file, id, name, keep_s } => keep(tables, *file, **id, name, now_ms, *keep_s)?,
         MirrorOp::SetConflict { directory, is_older } => {
             let properties = tables.namespace.properties_mut();
             // The side may have been demoted since the round has looked.

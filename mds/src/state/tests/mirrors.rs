@@ -22,7 +22,7 @@ pub(super) fn golden_ops() -> Vec<Op> {
         op(MirrorOp::Stage { parent, name: name(), like: FileId(4), is_kept: true }),
         op(MirrorOp::Discard { parent, name: name() }),
         op(MirrorOp::Hold { root: FileId(4), is_held: true }),
-        op(MirrorOp::Keep { file: parent, id: [4; 16], name: name(), keep_s: 5 }),
+        op(MirrorOp::Keep { file: parent, id: Box::new([4; 16]), name: name(), keep_s: 5 }),
         op(MirrorOp::SetConflict { directory: parent, is_older: Some(true) }),
     ]
 }

@@ -110,7 +110,7 @@ fn of_op(state: &State, op: &Op, is_of_session: bool, author: &Author) -> Vec<Ch
                 return snapshots::mirror(state, *directory, [expected, new], *contents);
             }
             MirrorOp::Stage { .. } | MirrorOp::Discard { .. } | MirrorOp::Hold { .. } => None,
-            MirrorOp::Keep { file, id, name, .. } => snapshots::kept(state, *file, *id, name),
+            MirrorOp::Keep { file, id, name, .. } => snapshots::kept(state, *file, **id, name),
             MirrorOp::SetConflict { .. } => None,
         },
 
