@@ -313,6 +313,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
                 wire::mds_api::Export { host: "old".into(), program: "gateway".into(), has_failover: true };
             f.unserved = vec![("/disk".into(), export)]
         }),
+        (TokenUnrestricted, "degraded", "HTTP API: 0a1b2c3d", |_, f| {
+            f.unrestricted_tokens = vec!["0a1b2c3d".into()]
+        }),
         (TargetOpen, "degraded", "everybody: /iscsi/iqn.a", |_, f| {
             f.open_targets = vec!["/iscsi/iqn.a".into()]
         }),
