@@ -344,6 +344,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
             s.default_policy.domain = FailureDomain::Host
         }),
         (SiteLayout, "degraded", "on 4 hosts in one room", |_, f| f.witnesses = vec![MdsId(3)]),
+        (TokenUnrestricted, "degraded", "HTTP API: 0a1b2c3d", |_, f| {
+            f.unrestricted_tokens = vec!["0a1b2c3d".into()]
+        }),
         (HostFenced, "degraded", "fenced: a", |_, f| f.fenced_hosts = vec!["a".into()]),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
