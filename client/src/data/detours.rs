@@ -40,6 +40,10 @@ struct Detour {
     retry_at: Timestamp,
     /// Relays that were tried: the candidates take turns.
     tries: usize,
+    /// The relay of the last try.
+    tried: Option<SocketAddr>,
+    /// The relay that has worked until the lane itself closed the connection, or still works.
+    proven: Option<SocketAddr>,
     /// The lane's connection to the shard goes through a relay.
     is_relayed: bool,
 }
@@ -89,10 +93,17 @@ impl Detours {
         self.by_addr.iter().find(|(_, detour)| is_due(detour)).map(|(addr, _)| *addr)
     }
 
-    pub fn spare_began(&mut self, addr: SocketAddr, conn: ConnId) {
+    /// The first choice for the next relay: a lane also closes connections that work, to fence a write of another lane.
+    pub fn take_proven_relay(&mut self, addr: SocketAddr) -> Option<SocketAddr> {
+        self.by_addr.get_mut(&addr)?.proven.take()
+    }
+
+    /// `via`: `None` for the direct path.
+    pub fn spare_began(&mut self, addr: SocketAddr, conn: ConnId, via: Option<SocketAddr>) {
         let detour = self.by_addr.get_mut(&addr).expect("a spare was due");
         assert!(detour.spare.replace(conn).is_none(), "a shard has one spare connection at a time");
         detour.tries += usize::from(!detour.is_relayed);
+        detour.tried = via.or(detour.tried);
     }
 
     pub fn spare_ended(&mut self, addr: SocketAddr, now: Timestamp) {
@@ -105,7 +116,7 @@ impl Detours {
     pub fn reached(&mut self, addr: SocketAddr, is_relayed: bool, now: Timestamp) {
         if let Some(old) = self.by_addr.remove(&addr).filter(|_| is_relayed) {
             let retry_at = now.after(NEXT_DIRECT_AFTER);
-            self.by_addr.insert(addr, Detour { spare: None, retry_at, tries: old.tries, is_relayed });
+            self.by_addr.insert(addr, Detour { spare: None, retry_at, proven: old.tried, is_relayed, ..old });
         }
     }
 }

@@ -304,6 +304,7 @@ impl Links {
             return;
         }
         let Some(tries) = self.detours.relay_is_due(server.addr, io.now()) else { return };
+        let proven = self.detours.take_proven_relay(server.addr);
         let replicas = map.grant.in_sync().map(|replica| (replica.cs, replica.addr));
         let connected =
             self.by_conn.values().filter(|link| link.dialer.is_open()).map(|link| (link.cs, link.addr));
@@ -311,9 +312,9 @@ impl Links {
             |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
         let candidates = replicas.chain(connected).filter(may_relay).map(|(_, addr)| addr);
         let is_apart = |addr: SocketAddr| addr.ip() != server.addr.ip() && !io.is_local(addr.ip());
-        if let Some(via) = relay_in_turn(candidates, is_apart, tries) {
+        if let Some(via) = proven.or_else(|| relay_in_turn(candidates, is_apart, tries)) {
             let conn = self.open(io, server.cs, server.addr, Some((via, map.chunk)));
-            self.detours.spare_began(server.addr, conn);
+            self.detours.spare_began(server.addr, conn, Some(via));
         }
     }
 
@@ -431,7 +432,7 @@ impl Links {
         self.start_anew(io, conn);
         let direct = self.open(io, cs, addr, None);
         if is_spare {
-            self.detours.spare_began(addr, direct);
+            self.detours.spare_began(addr, direct, None);
         } else {
             self.by_addr.insert(addr, direct);
         }
@@ -536,6 +537,7 @@ impl Links {
             return;
         }
         let parts = self.remove(conn, io.now(), &|| End::Lost { why: why.clone(), link: loss });
+        self.detours.take_proven_relay(addr);
         let worked = loss == Loss::Dropped;
         tracing::info!(%addr, %cs, why, parts, worked, lane = self.lane, "cs_connection_lost");
         if loss == Loss::Silent {
@@ -603,7 +605,7 @@ impl Links {
         }
         while let Some(addr) = self.detours.direct_is_due(now) {
             let conn = self.open(io, self.by_conn[&self.by_addr[&addr]].cs, addr, None);
-            self.detours.spare_began(addr, conn);
+            self.detours.spare_began(addr, conn, None);
         }
     }
 }

@@ -134,7 +134,10 @@ impl MetadataCopy {
             return head.last_index > self.index;
         }
         let has_all = head.last_index >= self.state.applied();
-        self.is_outdated
+        // A former holder may have only the beginning of an outdated log.
+        let is_beginning = head.last_index < self.state.applied()
+            && head.log_hash.is_some_and(|theirs| self.hashes.at(head.last_index) == Some(theirs.hash));
+        self.is_outdated && !is_beginning
             || has_all && head.last_index > self.committed.applied()
             || head.last_term > self.term
             || self.hashes.contradict(head)

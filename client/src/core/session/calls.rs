@@ -238,6 +238,8 @@ impl MdsCalls {
         if hold.is_some() && !self.window.is_remembered(rank) {
             match call.sent {
                 Some(_) => return Clearance::Wait, // The present connection has it.
+                // A repetition changes nothing more, and tells of a lease that the session may hold.
+                None if matches!(call.request, MdsRequest::Create { open: true, exclusive: false, .. }) => {}
                 None if call.is_repetition => return Clearance::Fail,
                 None => {}
             }

@@ -8,6 +8,7 @@ use crate::server::Context;
 use crate::state::{State, TrashOp, queries};
 use shards::numbers::ByNumber;
 use shards::plural;
+use std::collections::BTreeSet;
 use wire::FileId;
 use wire::mds_api::{MAX_TRASH_BATCH, Severity};
 
@@ -20,6 +21,8 @@ pub struct QuotaExpiry {
     additions: u64,
     /// Where the present pass goes on.
     next: Option<(u64, FileId)>,
+    /// The directories whose oldest remaining entry this pass has found. Their later ones fit.
+    settled: BTreeSet<FileId>,
     /// The log index of the last deletion. The accounts are out of date until it is applied.
     awaited: u64,
 }
@@ -46,6 +49,7 @@ impl QuotaExpiry {
         let additions = state.quotas().kept_additions();
         if self.next.is_none() && std::mem::replace(&mut self.additions, additions) != additions {
             self.next = Some(Default::default());
+            self.settled.clear();
         }
         let Some(first) = self.next.take() else { return Vec::new() };
         let mut files = Vec::new();
@@ -59,11 +63,14 @@ impl QuotaExpiry {
             // The entry itself does not count, so a volume as large as its quota survives the deletion of its successor.
             let is_displaced = state.quotas_over(file).any(|quota| {
                 let gone = freed.get(&quota.directory).map_or(bytes, |freed| freed + bytes);
-                quota.kept_bytes.saturating_sub(gone) > quota.quota_bytes
+                !self.settled.contains(&quota.directory)
+                    && quota.kept_bytes.saturating_sub(gone) > quota.quota_bytes
             });
             if is_displaced {
                 state.quotas_over(file).for_each(|quota| *freed.entry(quota.directory).or_default() += bytes);
                 files.push(file);
+            } else {
+                self.settled.extend(state.quotas_over(file).map(|quota| quota.directory));
             }
         }
         files

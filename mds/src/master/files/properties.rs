@@ -33,6 +33,10 @@ pub fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), 
         Some(value) if name == property::ENCODING => {
             crate::master::chunks::coding::check_encoding(*file, value, servers)
         }
+        Some(value) if name == property::TRASH && value == property::AUTO => {
+            let allowed = state.level().require(wire::Feature::AutomaticTrash);
+            allowed.map_err(|why| refusal(Status::NotSupported, format!("{name}: {why}")))
+        }
         Some(_) if known.level > state.level() => {
             Err(refusal(Status::NotSupported, wire::level::needs_level(name, known.level, state.level())))
         }

@@ -31,7 +31,8 @@ pub fn expire(cx: &mut Context<'_>) {
         if files.len() == MAX_TRASH_BATCH || bytes >= EXPIRED_BYTES {
             break;
         }
-        if cx.is_over(removed_ms, expires_ms.saturating_sub(early_ms)) {
+        // A directory stays as long as its entries, which an outage may have delayed more.
+        if !trash.has_entries_from(file) && cx.is_over(removed_ms, expires_ms.saturating_sub(early_ms)) {
             bytes = bytes.saturating_add(trash.used_bytes_of(file));
             files.push(file);
         }
@@ -101,12 +102,15 @@ impl EarlyExpiry {
             if self.awaited.is_some() {
                 (self.is_exhausted, self.deleted_at, self.paused_until) =
                     (false, now, now.after(FREED_WITHIN));
-            }
-            if self.awaited.is_some() || self.snapshots.is_under_way() {
                 return;
             }
         }
+        // The search of the snapshots can take hours, so guests must not wait for its end while the trash could help.
+        let was_exhausted = self.is_exhausted;
         let files = self.search(shortage, cx.state);
+        if self.snapshots.is_under_way() {
+            self.is_exhausted = was_exhausted;
+        }
         if let Some(first) = files.first() {
             self.is_exhausted = false;
             self.deleted_at = now;

@@ -89,6 +89,10 @@ impl Trash {
         self.files_removed_from(directory, FileId(0)).map(|file| &self.records[&file])
     }
 
+    pub fn has_entries_from(&self, directory: FileId) -> bool {
+        self.removed_from(directory).next().is_some()
+    }
+
     pub fn totals(&self) -> TrashTotals {
         TrashTotals { files: self.records.len() as u64, used_bytes: self.used_bytes }
     }

@@ -187,8 +187,11 @@ fn check_tenant_may_set(
         .upwards(file)
         .find_map(|at| administrators_property(namespace, at, name))
         .filter(|_| is_inherited);
-    let is_longer =
-        |(fixed, value): (&str, &str)| name == TRASH && value.parse::<u64>().ok() >= fixed.parse().ok();
+    let is_longer = |(fixed, value): (&str, &str)| {
+        let least =
+            if fixed == property::AUTO { Some(property::DEFAULT_TRASH_S) } else { fixed.parse().ok() };
+        name == TRASH && (value == fixed || value.parse().ok() >= least)
+    };
     if is_fixed(file) || recursive && is_fixed_below() || !above.zip(value.as_deref()).is_none_or(is_longer) {
         return refuse(Status::Denied, format!("permission denied: the administrator has set {name} there"));
     }

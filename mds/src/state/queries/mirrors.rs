@@ -105,11 +105,15 @@ pub(in crate::state) fn check_not_mirror_copy(namespace: &Namespace, file: FileI
 }
 
 /// The older of two primaries lets its guests run on, but no further one start.
-fn check_not_superseded(namespace: &Namespace, request: &MdsRequest) -> Result<(), Refusal> {
+fn check_not_superseded(state: &State, request: &MdsRequest) -> Result<(), Refusal> {
+    let namespace = state.namespace();
     let file = match *request {
         MdsRequest::Open { client, file, mode: LeaseMode::Write, reclaim: LeaseId(0) } => {
             let mut leases = namespace.leases_of_file(file).iter();
-            if leases.any(|lease| lease.client == client && lease.mode == LeaseMode::Write) {
+            // A reservation is that of a guest that migrates, or whose server has restarted.
+            if leases.any(|lease| lease.client == client && lease.mode == LeaseMode::Write)
+                || state.leases().reserved_by(file) == Some(client)
+            {
                 return Ok(());
             }
             file
@@ -126,7 +130,7 @@ fn check_not_superseded(namespace: &Namespace, request: &MdsRequest) -> Result<(
 /// Refuses a request that would change the contents of a mirror's read-only side.
 pub fn check_mirrors(state: &State, request: &mut MdsRequest) -> Result<(), Refusal> {
     if mirror_conflicts(state).next().is_some() {
-        check_not_superseded(state.namespace(), request)?;
+        check_not_superseded(state, request)?;
     }
     let keeps_contents = match &*request {
         MdsRequest::SetPolicy { .. } | MdsRequest::SetPolicyBelow { .. } | MdsRequest::Properties(_) => true,

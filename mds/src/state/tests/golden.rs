@@ -807,8 +807,8 @@ fn the_hash_of_the_log_begins_at_level_10_and_is_pinned() {
 }
 
 fn state_with_running_time() -> State {
-    let mut state = State::new();
-    state.cluster.set_level(FeatureLevel::L10, wire::ClusterId([1; 16]));
+    let mut state = state_at_level_9();
+    raise_level(&mut state, FeatureLevel::L10);
     state.cluster.running_time_mut().note(crate::state::Moment { running_ms: 2, wall_ms: 3 });
     state
 }

@@ -237,3 +237,29 @@ fn former_contents_have_the_limits_of_their_volume() {
     b.empty("/disk");
     assert_eq!(b.state.namespace().property_number(b.entries()[0], IOPS_LIMIT), Some(5));
 }
+
+#[test]
+fn a_kept_volume_gives_way_only_to_those_that_were_deleted_after_it() {
+    let mut b = Bench::new();
+    b.make_directory("/t");
+    b.set_at("/t", QUOTA, &(20 * 4096).to_string());
+    for blocks in [18, 6, 1] {
+        b.put_volume("/t/disk", blocks * 4096);
+        b.remove_path("/t/disk");
+    }
+    let kept = b.entries().into_iter().filter_map(|file| b.state.quotas().kept_bytes_of(file));
+    assert_eq!(kept.sum::<u64>(), 25 * 4096);
+    assert_eq!(QuotaExpiry::default().search(&b.state), []);
+}
+
+#[test]
+fn a_tenant_can_only_prolong_the_administrators_automatic_trash() {
+    let mut b = Bench::new();
+    b.make_directory("/t");
+    b.make_directory("/t/vm");
+    b.set_at("/t", TRASH, "auto");
+    let denied = Some(Status::Denied);
+    for (value, refusal) in [("0", denied), ("3600", denied), ("86400", None), ("auto", None)] {
+        assert_eq!(b.tenant_sets("/t/vm", TRASH, Some(value), false), refusal, "{value}");
+    }
+}

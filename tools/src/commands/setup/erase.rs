@@ -11,9 +11,12 @@ use super::{Setup, retire};
 use crate::Outcome;
 use crate::tables::human;
 use std::path::Path;
+use std::time::Duration;
 use system::device::BlockDevice;
-use wire::CsId;
 use wire::mds_api::ChunkCounts;
+use wire::{CsId, ask};
+
+const COUNTED_WITHIN: Duration = Duration::from_secs(900);
 
 /// [`LocalCs::retire`] for a server that was drained. Returns whether its drive is erased.
 pub fn retire_drained(setup: &Setup, server: &LocalCs) -> Outcome<bool> {
@@ -49,10 +52,23 @@ fn own_device(setup: &Setup, server: &LocalCs) -> Outcome<Option<BlockDevice>> {
 
 /// `rm-cs --force` on another host may have cut the drain short, which the master does not record.
 fn erase_if_needless(setup: &Setup, device: &BlockDevice) -> Outcome {
+    await_fresh_counts(setup)?;
     if may_need_old_replicas(&Membership::ask(setup)?.stat.chunks) {
         return Err("some chunks are down to one replica or none".into());
     }
     Ok(device.erase()?)
+}
+
+/// A large cluster shows the counts of its last complete pass, which may be from before the server left.
+fn await_fresh_counts(setup: &Setup) -> Outcome {
+    let mut link = setup.context.link()?;
+    system::wait_for(COUNTED_WITHIN, || {
+        let conditions = link.ask(ask::GetHealth)?.conditions;
+        match conditions.iter().any(|condition| condition.code == "HEALTH_UNKNOWN") {
+            true => Err("the master has not counted the chunks yet".into()),
+            false => Ok(()),
+        }
+    })
 }
 
 /// A single replica is no sign of that if no chunk is meant to have more.
