@@ -110,16 +110,15 @@ impl Master {
             return Some(request);
         }
         let overdue = self.log_check.overdue();
-        match (&request, &mut self.log_check.search) {
-            (&Request::Cs(CsRequest::Register { cs, shard, .. }), Some(search)) => {
-                if shard == ShardIndex(0) && search.called(cs, cx.now()) {
-                    self.log_check.ask(requester.conn, cs, shard, cx);
-                }
-            }
-            (Request::Mds(asked), Some(_)) if passes_search(asked, overdue.is_some()) => {
+        if let Some(search) = &mut self.log_check.search {
+            if matches!(&request, Request::Mds(asked) if passes_search(asked, overdue.is_some())) {
                 return Some(request);
             }
-            _ => {}
+            if let Request::Cs(CsRequest::Register { cs, shard: shard @ ShardIndex(0), .. }) = request
+                && search.called(cs, cx.now())
+            {
+                self.log_check.ask(requester.conn, cs, shard, cx);
+            }
         }
         match overdue.filter(|_| matches!(request, Request::Mds(_))) {
             Some(why) => cx.refuse(requester, Status::NotReady, format!("{why}: see 'pstorage health'")),
