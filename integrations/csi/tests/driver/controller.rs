@@ -40,7 +40,8 @@ fn without_the_mount_the_driver_says_who_it_is_and_does_nothing() {
 fn a_deleted_volume_comes_back_from_the_trash() {
     let Some(site) = Site::new() else { return };
     let node = &site.nodes[0];
-    let kinds = [("image", mounted("ext4", SINGLE_NODE_WRITER)), ("directory", mounted("", MULTI_NODE_MULTI_WRITER))];
+    let kinds =
+        [("image", mounted("ext4", SINGLE_NODE_WRITER)), ("directory", mounted("", MULTI_NODE_MULTI_WRITER))];
     for (id, capability) in kinds {
         site.create(&creating(id, 32, &capability));
         write_synced(&site.start_pod(node, id, &capability).join("file"), id).unwrap();
