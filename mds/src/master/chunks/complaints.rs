@@ -263,7 +263,6 @@ mod tests {
             "the file's lease was lost to another client or revoked",
             "stored data does not match its checksum",
             "malformed request",
-            "no space left",
             "input/output error on the server's disk",
             "no such chunk here",
             "the replica already holds the chunk",
@@ -271,7 +270,8 @@ mod tests {
             "the data is damaged, and no other replica of it is left",
         ];
         assert_eq!(outdated.map(Reason::parse), [Reason::Outdated; 2]);
-        assert_eq!(refused.map(Reason::parse), [Reason::Refused; 12]);
+        assert_eq!(refused.map(Reason::parse), [Reason::Refused; 11]);
+        assert_eq!(Reason::parse("no space left"), Reason::Full);
         assert_eq!(["connecting: timed out", "connection reset", ""].map(Reason::parse), [Reason::Path; 3]);
     }
 }

@@ -323,14 +323,15 @@ const OF_READER: &str = "properties usage open_session keep_alive close_session 
     release map refresh make_room stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable waiting writing overdue \
     in_room audit locks trash mirror snapshot adopt list_volumes volumes hosts";
 const OF_WRITER: &str = "keys set_attr create unlink rename set_xattr remove_xattr open extend allocate return_chunks set_policy revoke \
-    clone settle end_away delegate enter set_policy_below posix coding owner marks";
+    clone settle end_away delegate enter set_policy_below posix coding owner marks change_mirror";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions archive_stat removal_stat \
     may_remove_mds renew health overview drives fences";
 
 /// The golden files have a sample of every request.
 fn all_requests() -> Vec<MdsRequest> {
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../wire/tests")).unwrap();
-    let text: String = files.filter_map(|file| std::fs::read_to_string(file.ok()?.path()).ok()).collect();
+    let paths: std::collections::BTreeSet<_> = files.map(|file| file.unwrap().path()).collect();
+    let text: String = paths.iter().filter_map(|path| std::fs::read_to_string(path).ok()).collect();
     let samples = text.lines().filter_map(|line| line.strip_prefix("MdsRequest::")?.split_once(": "));
     samples
         .map(|(_, digits)| decode!(MdsRequest, &shards::text::unhex::<Vec<u8>>(digits).unwrap()).unwrap())
@@ -366,7 +367,14 @@ fn every_request_is_tried_with_every_role() {
         let key = b.node(rights);
         let mut line = b.connect(&key, Peer::Tool).unwrap();
         for request in &requests {
-            let name = <&str>::from(request);
+            let name = match request {
+                MdsRequest::Mirror(asked)
+                    if !matches!(**asked, wire::mds_api::MirrorRequest::List { .. }) =>
+                {
+                    "change_mirror"
+                }
+                _ => <&str>::from(request),
+            };
             let is_in = |names: &str| names.split_whitespace().any(|known| known == name);
             let expected = match name {
                 "add_node" => None,
