@@ -385,18 +385,8 @@ fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_
             every_s: 0,
         };
         ask(&mut state, 0, Op::Frozen(Box::new(FrozenOp::Create(snapshot))));
-        let addr = "127.0.0.1:2510".parse().unwrap();
         let committed = state.clone();
-        let rebirth = Rebirth {
-            id: None,
-            addr,
-            raft_addr: addr,
-            now_ms: NOW_MS,
-            copy_time_ms: NOW_MS,
-            least_level: FeatureLevel::OLDEST,
-            cluster_id: ClusterId([0; 16]),
-            knows_deletions,
-        };
+        let rebirth = Rebirth { knows_deletions, ..rebirth() };
         state.recover(100, &rebirth, &committed);
 
         let mut master = Master::default();
