@@ -23,7 +23,7 @@ pub enum RightsChange {
     /// A token for both hosts and the HTTP API, for a cluster below the level of `IssueToken`. Only through TLS.
     /// `max_nodes`: how many nodes it admits; 0 means any number.
     MakeToken { id: TokenId, digest: TokenDigest, rights: Rights, lifetime_s: u64, max_nodes: u32 },
-    /// The nodes that it has admitted stay until each is taken out, and the token stays listed with them.
+    /// The nodes that it has admitted stay until each is revoked, and the token stays listed with them.
     RevokeToken { id: TokenId },
     /// `cs` and `mds`: servers that run on this node from now on, besides those that did.
     SetNode { node: NodeId, rights: Rights, cs: Vec<CsId>, mds: Vec<MdsId> },
