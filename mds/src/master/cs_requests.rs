@@ -114,7 +114,9 @@ impl Master {
             CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
                 self.read(requester, Request::Cs(request), Deadline::Fresh, cx)
             }
-            CsRequest::Coding(report) => self.coding.on_report(requester, *report, &self.registry, cx),
+            CsRequest::Coding(report) => {
+                self.coding.on_report(requester, *report, &mut self.repair.work, &self.registry, cx)
+            }
             CsRequest::Deleted { chunks } => cx.propose_for_cs(requester, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
                 self.fork_reported(to, Report { requester, wants_answer: true, cs, sequence }, cx)

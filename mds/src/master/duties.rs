@@ -135,19 +135,20 @@ impl Master {
         }
         self.topology.catch_up(self.registry.servers(cx));
         let mut scheduler = Scheduler::new(Limits::of(cx.state));
-        self.coding.occupy(&mut scheduler, &self.registry, cx);
+        self.coding.occupy(&mut self.repair.work, &mut scheduler, &self.registry, cx);
         self.repair(&mut scheduler, cx);
         let (pool, may_place) = (self.topology.pool(), self.topology.may_place(self.registry.servers(cx)));
         let is_calm = self.repair.repairing() == 0;
         self.coding.tick(
             (pool, may_place),
+            &mut self.repair.work,
             &mut scheduler,
             &mut self.scan_budget,
             &self.registry,
             is_calm,
             cx,
         );
-        let (rebuilt, running) = self.coding.take_rebuilt();
+        let (rebuilt, running) = self.coding.take_rebuilt(&mut self.repair.work);
         self.repair.note_fragments(rebuilt, running);
         self.copy_rates.measure(self.repair.take_copies(), self.registry.servers(cx));
     }

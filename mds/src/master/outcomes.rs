@@ -174,7 +174,7 @@ impl Master {
     fn tell_moved_primaries(&mut self, outcomes: &[(ChunkId, SetOutcome)], cx: &mut Context<'_>) {
         let mut moved: BTreeMap<(ClientId, FileId), Vec<ChunkMap>> = BTreeMap::new();
         for &(chunk, outcome) in outcomes {
-            if let Some(writer) = self.repair.primary_roles().change_done(chunk, outcome)
+            if let Some(writer) = self.repair.follows_writer(chunk, outcome)
                 && let Some(view) = cx.state.chunk(chunk)
             {
                 moved

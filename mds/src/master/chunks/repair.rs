@@ -4,7 +4,7 @@
 //! Chunks are looked at when something about them changed (their set, one of their servers), and by a slow scan of all
 //! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::chunks::placement`] where; this
-//! module decides when, in which order ([`queue`]) and asks the [`Scheduler`] for slots. Data that is
+//! module decides when, keeps that in the [`WorkTable`], and asks the [`Scheduler`] for slots. Data that is
 //! in no danger moves when the [`rebalancer`] says so, and [`primary_roles`] brings primaries to the hosts of their writers.
 //! In a rebuild, [`senders`] moves the primary role to replicas that have nothing to copy.
 //!
@@ -14,7 +14,6 @@
 //! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
 //! - no chunk waits for a copy of a lower priority, neither for its slot nor as a related clone;
 //! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
-//! - at most one change per chunk is in flight;
 //! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
 
 mod balance;
@@ -28,7 +27,6 @@ mod planner;
 mod primary_roles;
 mod priority_chunks;
 mod progress;
-mod queue;
 mod rebalancer;
 mod round;
 mod senders;
@@ -37,24 +35,26 @@ mod spread;
 mod targets;
 mod world;
 
+pub use super::work::Stage;
 use world::Version;
 pub use world::World;
 
 use crate::master::chunks::placement::Claim;
 use crate::master::chunks::scan_budget::ScanBudget;
 use crate::master::chunks::scheduler::{Priority, Scheduler, Source};
+use crate::master::chunks::work::{Fill, Reason, Slots, Urgency, WorkTable};
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
-use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, queries};
+use crate::state::{
+    ChunkView, Liveness, RepairStep, SetAction, SetChange, SetOutcome, State, chunks_behind, queries,
+};
 use families::{Busy, QueuePositions};
 use moves::{Launcher, Orders};
 use primary_roles::PrimaryRoles;
 use priority_chunks::PriorityChunks;
 use progress::Progress;
-use queue::{Queue, Urgency};
 use rebalancer::Rebalancer;
-use roaring::RoaringTreemap;
 use round::Round;
 use senders::Senders;
 use shards::{ConnId, Timestamp};
@@ -62,7 +62,7 @@ use space::FreeSpace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use targets::{copy_to, move_closer, new_place};
-use wire::{ChunkId, CsId, Epoch, Role};
+use wire::{ChunkId, ClientId, CsId, Epoch, FileId, Role};
 
 /// Chunks looked at in one step.
 const CHECKS_PER_STEP: usize = 256;
@@ -106,19 +106,6 @@ fn has_surplus(view: &ChunkView) -> bool {
     view.in_sync().count() > view.wanted_replicas()
 }
 
-/// How far the repair of a chunk is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stage {
-    /// Nothing to do, nothing possible now, or it is looked at next.
-    Idle,
-    /// It waits for its turn to be copied.
-    Waiting,
-    /// A copy is being made or begun.
-    Copying,
-    /// No server can take the missing replica, or none is a better place.
-    WithoutPlace,
-}
-
 #[derive(Debug, PartialEq)]
 pub enum Action {
     Propose(SetChange),
@@ -129,30 +116,11 @@ pub enum Action {
     },
 }
 
-/// A chunk whose learners are being filled.
-struct Fill {
-    source: Source,
-    learners: Vec<CsId>,
-    priority: Priority,
-    epoch: Epoch,
-    conn: ConnId,
-    began: Timestamp,
-    told_at: Timestamp,
-    /// The primary can't read some blocks, and waits for another replica that has them. Others use the slots meanwhile.
-    is_held_up: bool,
-    /// A learner was in sync before, and gets only what it has missed.
-    catches_up: bool,
-}
-
 #[derive(Default)]
 pub struct Repair {
-    queue: Queue,
-    fills: BTreeMap<ChunkId, Fill>,
-    /// Changes in flight; those that add a learner with the slots they take.
-    proposed: BTreeMap<ChunkId, Option<(Source, CsId, Priority)>>,
-    /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
-    unplaceable: RoaringTreemap,
-    /// Goes through them when they are to be tried again.
+    /// Erasure coding keeps its jobs there too.
+    pub work: WorkTable,
+    /// Goes through the chunks without a place when they are to be tried again.
     unplaceable_round: Round,
     /// Chunks with surplus replicas for which a server has refused a write. They don't stay as extent sources.
     out_of_space: BTreeSet<ChunkId>,
@@ -178,8 +146,6 @@ pub struct Repair {
     unfilled: BTreeMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server is no longer suspected.
     on_suspects: BTreeMap<CsId, BTreeSet<ChunkId>>,
-    /// Chunks whose last in-sync replica has damaged blocks that it may not give up yet.
-    held_up: BTreeSet<ChunkId>,
 }
 
 enum Plan {
@@ -190,7 +156,7 @@ enum Plan {
     Change(SetChange),
     /// A new learner, for which the source and the target need a slot.
     Copy {
-        change: SetChange,
+        view: ChunkView,
         source: Source,
         target: CsId,
         urgency: Urgency,
@@ -204,7 +170,7 @@ impl Repair {
     /// Queues a chunk to be looked at.
     pub fn look_at(&mut self, chunk: ChunkId, state: &State) {
         match state.chunk(chunk) {
-            Some(view) => self.queue.look(chunk, self.first_guess(&view, |_| true)),
+            Some(view) => self.work.look(chunk, self.first_guess(&view, |_| true)),
             None => self.forget(chunk),
         }
     }
@@ -212,7 +178,7 @@ impl Repair {
     /// A request can't go on with a chunk. If that is for lack of replicas, it is copied before all others.
     pub fn request_waits(&mut self, view: &ChunkView, now: Timestamp) {
         if self.priority_chunks.note(view, now) {
-            self.queue.look(view.chunk, Urgency::Awaited);
+            self.work.look(view.chunk, Urgency::Awaited);
         }
     }
 
@@ -238,7 +204,7 @@ impl Repair {
     /// wait for the scan to reach them.
     pub fn scan_anew(&mut self, state: &State) {
         self.scan_round.begin(state.chunks().count() as usize);
-        self.unplaceable_round.begin(self.unplaceable.len() as usize);
+        self.unplaceable_round.begin(self.work.unplaceable().len() as usize);
         for (cs, _) in state.cluster().cs_list().filter(|(_, record)| record.draining) {
             self.look_at_server(cs, state);
         }
@@ -271,13 +237,11 @@ impl Repair {
 
     /// A primary that can't read some blocks was told whether it may go on without them.
     pub fn may_give_up(&mut self, chunk: ChunkId, epoch: Epoch, may: bool, state: &State) {
-        let Some(fill) = self.fills.get_mut(&chunk).filter(|fill| fill.epoch == epoch) else { return };
-        fill.is_held_up = !may;
-        if may {
-            self.held_up.remove(&chunk);
-        } else {
-            self.held_up.insert(chunk);
-            self.look_at(chunk, state);
+        if self.work.fill(chunk).is_some_and(|fill| fill.epoch == epoch) {
+            self.work.set_held_up(chunk, !may);
+            if !may {
+                self.look_at(chunk, state);
+            }
         }
     }
 
@@ -292,7 +256,7 @@ impl Repair {
     /// learner even if it is slow or leaving, as its catch-up may not need the damaged blocks.
     fn awaited(&self, view: &ChunkView, world: &World<'_>) -> Option<CsId> {
         let is_up = |cs: CsId| world.fitness(cs).serves_repair();
-        if !self.held_up.contains(&view.chunk) || view.in_sync().count() > 1 || !is_up(view.primary()?) {
+        if !self.work.is_held_up(view.chunk) || view.in_sync().count() > 1 || !is_up(view.primary()?) {
             return None;
         }
         let is_ready = |cs| {
@@ -306,10 +270,7 @@ impl Repair {
     }
 
     fn forget(&mut self, chunk: ChunkId) {
-        self.queue.remove(chunk);
-        self.fills.remove(&chunk);
-        self.held_up.remove(&chunk);
-        self.unplaceable.remove(chunk.0);
+        self.work.forget(chunk);
         self.rebalancer.forget(chunk);
         self.queue_positions.forget(chunk);
     }
@@ -340,7 +301,7 @@ impl Repair {
     }
 
     pub fn copies_to(&self, cs: CsId) -> usize {
-        self.space.copies_to(cs)
+        self.work.copies_to(cs)
     }
 
     /// Replicated chunks that are known to be on other servers than those of a copyset.
@@ -361,33 +322,36 @@ impl Repair {
         self.rebalancer.moves().priority(chunk).is_some()
     }
 
+    /// Returns who needs the new map of a chunk, if the change in flight has made the primary role follow its writer.
+    pub fn follows_writer(&mut self, chunk: ChunkId, outcome: SetOutcome) -> Option<(ClientId, FileId)> {
+        let (Some(Reason::Writer(client, file)), SetOutcome::Changed) = (self.work.proposal(chunk), outcome)
+        else {
+            return None;
+        };
+        self.primary_roles.count_move();
+        Some((client, file))
+    }
+
     /// A change proposed from here was applied or refused.
     pub fn change_done(&mut self, chunk: ChunkId, state: &State) {
-        self.proposed.remove(&chunk);
+        self.work.end_proposal(chunk);
         self.look_at(chunk, state);
     }
 
     /// Changes proposed from here will not be applied.
     pub fn changes_lost(&mut self, state: &State) {
-        self.primary_roles.changes_lost();
-        for chunk in std::mem::take(&mut self.proposed).into_keys() {
-            self.look_at(chunk, state);
-        }
+        let lost: Vec<ChunkId> = self.work.proposals().map(|(chunk, ..)| chunk).collect();
+        lost.into_iter().for_each(|chunk| self.change_done(chunk, state));
     }
 
     /// How far the repair of a chunk is.
     pub fn stage(&self, chunk: ChunkId) -> Stage {
-        match () {
-            () if self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk) => Stage::Copying,
-            () if self.queue.is_waiting(chunk) => Stage::Waiting,
-            () if self.unplaceable.contains(chunk.0) => Stage::WithoutPlace,
-            () => Stage::Idle,
-        }
+        self.work.stage(chunk)
     }
 
     /// Chunks that wait for a copy or are being copied, without those that only move for balance.
     pub fn repairing(&self) -> usize {
-        self.queue.waiting() + self.being_copied().count()
+        self.work.queue().waiting() + self.being_copied().count()
     }
 
     pub fn is_mending(&self) -> bool {
@@ -395,24 +359,24 @@ impl Repair {
     }
 
     /// Many a copy ends before the next step, so those that are about to begin count too.
-    fn being_copied(&self) -> impl Iterator<Item = &ChunkId> {
-        let begin = self.proposed.iter().filter(|(_, slots)| slots.is_some()).map(|(chunk, _)| chunk);
-        self.fills.keys().chain(begin).filter(|chunk| !self.is_move(**chunk))
+    fn being_copied(&self) -> impl Iterator<Item = ChunkId> {
+        let begin = self.work.proposals().filter_map(|(chunk, _, slots)| slots.map(|_| chunk));
+        self.work.fills().map(|(chunk, _)| chunk).chain(begin).filter(|chunk| !self.is_move(*chunk))
     }
 
     /// Whether nothing is known that still has to be looked at or decided.
     pub fn has_settled(&self) -> bool {
-        let is_all_read = self.news.is_empty() && self.queue.is_empty();
-        is_all_read && self.proposed.keys().all(|c| self.is_move(*c))
+        let is_all_read = self.news.is_empty() && self.work.queue().is_empty();
+        is_all_read && self.work.proposals().all(|(chunk, ..)| self.is_move(chunk))
     }
 
     fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.fills.is_empty() && self.proposed.is_empty()
+        self.work.is_idle()
     }
 
     /// Replicas on a server for which there is no other place.
     pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
-        state.chunks().count_on(cs, &self.unplaceable)
+        state.chunks().count_on(cs, self.work.unplaceable())
     }
 
     /// What to do now.
@@ -423,10 +387,11 @@ impl Repair {
         budget: &mut ScanBudget,
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<Action> {
-        if !self.is_idle() || !self.news.is_empty() || !self.unplaceable.is_empty() {
+        if !self.is_idle() || !self.news.is_empty() || !self.work.unplaceable().is_empty() {
             self.calm_at = None;
         }
         self.priority_chunks.expire(world.now);
+        self.work.release_reported(world.now);
         budget.spend(|budget| self.read_pending_changes(world, budget));
         budget.spend(|budget| self.scan(world, budget));
         self.try_unplaceable(world);
@@ -435,82 +400,62 @@ impl Repair {
         let mut actions = Vec::new();
         let mut checks = CHECKS_PER_STEP;
         while checks > 0
-            && let Some(chunk) = self.queue.next_check()
+            && let Some(chunk) = self.work.next_check()
         {
             checks = checks.saturating_sub(world.looks_for(chunk));
-            if self.proposed.contains_key(&chunk) {
+            if !self.work.admits(chunk, Reason::Repair) {
                 continue; // looked at again when the change is done
             }
             self.rebalancer.review(chunk, world);
             let plan = self.plan(chunk, world, random);
             actions.extend(self.begin(chunk, plan, world));
         }
-        self.drop_duplicates(world, &mut actions);
+        for change in self.space.step(world, &self.work) {
+            self.work.propose(change, Reason::Duplicate, None);
+        }
         self.occupy(scheduler);
-        self.hand_out_slots(world, scheduler, random, &mut actions);
-        self.even_out_senders(world, &mut actions);
-        self.rebalance(world, scheduler, random, &mut actions);
-        self.move_primaries(world, &mut actions);
+        self.hand_out_slots(world, scheduler, random);
+        self.senders.step(&mut self.work, &|cs| has_failed(&self.unfilled, cs, world.now), world);
+        self.rebalance(world, scheduler, random);
+        self.move_primaries(world);
         self.progress.set_busy(!self.is_idle(), world.now);
+        actions.extend(self.work.take_unsent().into_iter().map(Action::Propose));
         actions
     }
 
-    fn drop_duplicates(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
-        let is_changing = |chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
-        for change in self.space.step(world, &is_changing) {
-            self.queue.remove(change.chunk);
-            self.proposed.insert(change.chunk, None);
-            actions.push(Action::Propose(change));
-        }
+    /// Adds a learner, whose slots the scheduler has counted.
+    fn propose_copy(&mut self, view: &ChunkView, slots: Slots, reason: Reason, world: &World<'_>) {
+        let action = SetAction::AddLearner { cs: slots.target };
+        self.work.propose(SetChange { chunk: view.chunk, epoch: view.epoch, action }, reason, Some(slots));
+        self.reserve(view, slots.target, reason, world);
     }
 
-    fn even_out_senders(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
-        let is_changing = &|chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
-        let has_failed = &|cs| has_failed(&self.unfilled, cs, world.now);
-        for change in self.senders.step(&mut self.queue, &senders::Facts { is_changing, has_failed }, world) {
-            self.proposed.insert(change.chunk, None);
-            actions.push(Action::Propose(change));
-        }
+    fn reserve(&mut self, view: &ChunkView, target: CsId, reason: Reason, world: &World<'_>) {
+        let bytes = view.primary().map_or(0, |primary| space::replica_bytes(primary, world));
+        self.work.reserve(view.chunk, target, bytes, reason);
     }
 
-    fn rebalance(
-        &mut self,
-        world: &World<'_>,
-        scheduler: &mut Scheduler,
-        random: &mut dyn FnMut() -> u64,
-        actions: &mut Vec<Action>,
-    ) {
+    fn rebalance(&mut self, world: &World<'_>, scheduler: &mut Scheduler, random: &mut dyn FnMut() -> u64) {
         let is_calm = self.scanned
             && self.repairing() == 0
             && self.has_settled()
             && !scheduler.is_repairing()
             && !world.registry.links.is_any_broken();
-        let (fills, proposed) = (&self.fills, &self.proposed);
-        let is_changing = &|chunk: ChunkId| fills.contains_key(&chunk) || proposed.contains_key(&chunk);
-        let mut launcher = Launcher { world, scheduler, is_changing, orders: Orders::default() };
+        let mut launcher = Launcher { world, scheduler, work: &self.work, orders: Orders::default() };
         self.rebalancer.step(&mut launcher, is_calm, random);
         let Orders { copies, yields, skipped } = launcher.orders;
         let view_of = |chunk| world.state.chunk(chunk).expect("the rebalancer has just seen it");
-        for (chunk, cs) in copies {
+        for (chunk, target) in copies {
             let view = view_of(chunk);
             let slots = source_of(&view, world.registry).zip(self.rebalancer.moves().priority(chunk));
-            if let Some(primary) = view.primary() {
-                self.space.copy_begins(chunk, primary, cs, world);
-            }
-            self.proposed.insert(chunk, slots.map(|(source, priority)| (source, cs, priority)));
-            actions.push(Action::Propose(SetChange {
-                chunk,
-                epoch: view.epoch,
-                action: SetAction::AddLearner { cs },
-            }));
+            let (source, priority) = slots.expect("the move has taken its slots");
+            self.propose_copy(&view, Slots { source, target, priority }, Reason::Move(priority), world);
         }
         for view in yields.into_iter().map(view_of) {
-            // The extent sources of a chunk that waits for a copy have stayed on its present primary only.
-            let is_busy = self.proposed.contains_key(&view.chunk) || self.queue.is_waiting(view.chunk);
-            if let Some(cs) = view.primary().filter(|_| !is_busy) {
-                self.proposed.insert(view.chunk, None);
-                let action = SetAction::Yield { cs };
-                actions.push(Action::Propose(SetChange { chunk: view.chunk, epoch: view.epoch, action }));
+            if let Some(cs) = view.primary().filter(|_| self.work.admits(view.chunk, Reason::Spread)) {
+                let change =
+                    SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Yield { cs } };
+                self.work.propose(change, Reason::Spread, None);
             }
         }
         for neighbour in skipped.into_iter().flat_map(|chunk| families::neighbours(chunk, world.state)) {
@@ -518,47 +463,40 @@ impl Repair {
         }
     }
 
-    fn move_primaries(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+    fn move_primaries(&mut self, world: &World<'_>) {
         let moves = self.rebalancer.moves();
         let consent = |view: &ChunkView, primary: CsId| {
-            let chunk = view.chunk;
-            let is_busy = self.proposed.contains_key(&chunk)
-                || self.queue.is_waiting(chunk)
-                || moves.priority(chunk).is_some()
-                || moves.is_next(chunk);
+            let moves_now = moves.priority(view.chunk).is_some() || moves.is_next(view.chunk);
             // The new primary would drop a replica that it can't reach.
             let is_cut_off = |cs| {
                 self.unfilled
                     .get(&(primary, cs))
                     .is_some_and(|(_, at)| world.now.since(*at) < TRY_AGAIN_AFTER)
             };
-            !is_busy && !view.in_sync().any(is_cut_off) && world.reaches_all(primary, view)
+            !moves_now && !view.in_sync().any(is_cut_off) && world.reaches_all(primary, view)
         };
-        for change in self.primary_roles.step(world, &consent) {
-            self.proposed.insert(change.chunk, None);
-            actions.push(Action::Propose(change));
-        }
+        self.primary_roles.step(&mut self.work, world, &consent);
     }
 
     /// Tells the scheduler of the copies that run or are about to.
     fn occupy(&self, scheduler: &mut Scheduler) {
-        for fill in self.fills.values().filter(|fill| !fill.is_held_up) {
+        for (_, fill) in self.work.fills().filter(|(_, fill)| !fill.is_held_up) {
             scheduler.take(fill.priority, Some(fill.source), &fill.learners);
         }
-        for (source, target, priority) in self.proposed.values().flatten() {
-            scheduler.take(*priority, Some(*source), &[*target]);
+        for slots in self.work.proposals().filter_map(|(.., slots)| slots) {
+            scheduler.take(slots.priority, Some(slots.source), &[slots.target]);
         }
     }
 
     fn busy_families(&self, world: &World<'_>) -> Busy {
         let mut busy = Busy::default();
-        for (chunk, fill) in &self.fills {
+        for (chunk, fill) in self.work.fills() {
             if !fill.is_held_up && world.now.since(fill.began) < families::MAX_COPY {
-                busy.add(*chunk, fill.priority, world.state);
+                busy.add(chunk, fill.priority, world.state);
             }
         }
-        for (chunk, slots) in &self.proposed {
-            slots.inspect(|(.., priority)| busy.add(*chunk, *priority, world.state));
+        for (chunk, _, slots) in self.work.proposals() {
+            slots.inspect(|slots| busy.add(chunk, slots.priority, world.state));
         }
         busy
     }
@@ -586,13 +524,13 @@ impl Repair {
         // A removal waits neither for the rebalancer nor for a change of tier.
         let is_drained = world.is_leaving(leaver);
         let needs_copy = |view: &ChunkView| {
-            let reason = world.reason_to_move(view).filter(|_| !self.unplaceable.contains(view.chunk.0));
+            let reason =
+                world.reason_to_move(view).filter(|_| !self.work.unplaceable().contains(view.chunk.0));
             reason.is_some_and(|reason| !is_drained || reason != Urgency::OtherTier)
         };
         let moves = self.rebalancer.moves();
         let will_move = |view: &ChunkView| {
-            let is_copied = self.fills.contains_key(&view.chunk)
-                || self.proposed.get(&view.chunk).is_some_and(Option::is_some);
+            let is_copied = self.work.is_copied(view.chunk);
             match moves.priority(view.chunk).is_some() || moves.is_next(view.chunk) {
                 true => !is_drained && (is_copied || moves.is_next(view.chunk)),
                 false => is_copied || needs_copy(view),
@@ -612,9 +550,7 @@ impl Repair {
         if !matches!(plan, Plan::Fill(_)) {
             self.end_fill(chunk, world.state, world.now);
         }
-        if !matches!(plan, Plan::Unplaceable) {
-            self.unplaceable.remove(chunk.0);
-        }
+        self.work.set_unplaceable(chunk, matches!(plan, Plan::Unplaceable));
         match plan {
             Plan::Nothing => {
                 let view = world.state.chunk(chunk)?;
@@ -624,16 +560,15 @@ impl Repair {
                 None
             }
             Plan::Unplaceable => {
-                self.unplaceable.insert(chunk.0);
                 self.space.note_unplaceable(&world.state.chunk(chunk)?, world);
                 None
             }
             Plan::Change(change) => {
-                self.proposed.insert(chunk, None);
-                Some(Action::Propose(change))
+                self.work.propose(change, Reason::Repair, None);
+                None
             }
             Plan::Copy { source, urgency, .. } => {
-                self.queue.wait(chunk, source, urgency);
+                self.work.wait(chunk, source, urgency);
                 None
             }
             Plan::Fill(view) => self.tell(view, world),
@@ -642,7 +577,7 @@ impl Repair {
 
     /// A chunk has no learner any more, or needs something else: its slots are free.
     fn end_fill(&mut self, chunk: ChunkId, state: &State, now: Timestamp) {
-        let Some(fill) = self.fills.remove(&chunk) else { return };
+        let Some(fill) = self.work.end_fill(chunk) else { return };
         for related_clone in
             families::neighbours(chunk, state).chain(queries::kept_extent_sources(state, chunk))
         {
@@ -653,7 +588,7 @@ impl Repair {
             let from = fill.source.0;
             let piece = if fill.catches_up { Piece::Changes { from } } else { Piece::Replica { from } };
             self.progress.copied(Copied { piece, to: *cs, began: fill.began, ended: now });
-            self.held_up.remove(&chunk);
+            self.work.set_held_up(chunk, false);
             self.unfilled.remove(&(fill.source.0, *cs));
         }
     }
@@ -664,56 +599,49 @@ impl Repair {
         world: &World<'_>,
         scheduler: &mut Scheduler,
         random: &mut dyn FnMut() -> u64,
-        actions: &mut Vec<Action>,
     ) {
         let mut busy = self.busy_families(world);
         let mut tries = TRIES_PER_STEP;
-        for source in self.queue.sources_after(self.last_source) {
+        for source in self.work.queue().sources_after(self.last_source) {
             if tries == 0 {
                 break;
             }
             self.last_source = Some(source);
             // The search for a branch that can go may read a thousand related clones, so it fails only once for each family.
             let mut searched = BTreeSet::new();
-            for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
+            for (urgency, next) in self.work.queue().next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
                 let priority = urgency.priority();
                 if tries == 0 || !scheduler.may_send(source, priority) {
                     break; // and none that is less urgent
                 }
                 tries = tries.saturating_sub(world.looks_for(next));
-                let is_changing = |chunk| self.proposed.contains_key(&chunk);
                 let waits = (source, urgency);
                 let ahead = busy.ahead_of(next, source.0, priority, world.state);
                 let turn = match ahead.first() {
-                    _ if !self.queue.is_waiting(next) => None,
-                    None => self.queue_positions.take(next, waits, &self.queue, &is_changing, world.state),
+                    _ if self.work.waits_for(next).is_none() => None,
+                    None => self.queue_positions.take(next, waits, &self.work, world.state),
                     Some(_) if !searched.insert(world.state.chunks().families().of(next)) => None,
-                    Some(_) => families::next_branch(next, waits, &ahead, &self.queue, world.state),
+                    Some(_) => families::next_branch(next, waits, &ahead, &self.work, world.state),
                 };
                 let Some(chunk) = turn else {
-                    self.queue.pass_over(source, next);
+                    self.work.queue_mut().pass_over(source, next);
                     continue;
                 };
                 match self.plan(chunk, world, random) {
-                    Plan::Copy { change, source: from, target, urgency: now, claim }
+                    Plan::Copy { view, source: from, target, urgency: now, claim }
                         if (from, now) == (source, urgency) =>
                     {
                         let has_failed = &|cs| has_failed(&self.unfilled, cs, world.now);
-                        let facts = senders::Facts { is_changing: &is_changing, has_failed };
                         if matches!(urgency, Urgency::Missing { .. })
-                            && let Some(to) = senders::in_room_of(target, chunk, &facts, world)
+                            && let Some(to) = senders::in_room_of(target, chunk, has_failed, world)
                         {
-                            match self.senders.send_over(chunk, to, &mut self.queue, world) {
-                                Some(lead) => {
-                                    self.queue_positions.forget(chunk);
-                                    self.proposed.insert(chunk, None);
-                                    actions.push(Action::Propose(lead));
-                                }
-                                None => self.queue.pass_over(source, next),
+                            match self.senders.send_over(&view, to, &mut self.work) {
+                                true => self.queue_positions.forget(chunk),
+                                false => self.work.queue_mut().pass_over(source, next),
                             }
                             continue;
                         }
-                        let has_room = |claim| self.space.admits(&world.servers[&target], claim);
+                        let has_room = |claim| space::admits(&world.servers[&target], claim, &self.work);
                         let is_ahead = |related_clone: &ChunkId| ahead.contains(related_clone);
                         if scheduler.may_receive(target, priority)
                             && claim.is_none_or(has_room)
@@ -721,15 +649,17 @@ impl Repair {
                                 || families::may_go_beside(chunk, target, &is_ahead, world.state))
                         {
                             searched.remove(&world.state.chunks().families().of(chunk));
-                            self.space.copy_begins(chunk, source.0, target, world);
                             scheduler.take(priority, Some(source), &[target]);
                             busy.add(chunk, priority, world.state);
                             self.queue_positions.forget(chunk);
-                            self.queue.remove(chunk);
-                            self.proposed.insert(chunk, Some((source, target, priority)));
-                            actions.push(Action::Propose(change));
+                            self.propose_copy(
+                                &view,
+                                Slots { source, target, priority },
+                                Reason::Repair,
+                                world,
+                            );
                         } else {
-                            self.queue.pass_over(source, next);
+                            self.work.queue_mut().pass_over(source, next);
                         }
                     }
                     _ => self.look_at(chunk, world.state), // it has changed
@@ -754,9 +684,8 @@ impl Repair {
             self.scan_round.go_on_within(budget, weight, |after| world.state.chunks().ids_after(after));
         for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
             self.rebalancer.note(&view, world);
-            let is_known = self.queue.contains(view.chunk)
-                || self.proposed.contains_key(&view.chunk)
-                || self.unplaceable.contains(view.chunk.0);
+            let is_known = self.work.is_undecided(view.chunk)
+                || matches!(self.stage(view.chunk), Stage::Waiting | Stage::WithoutPlace);
             let is_wanting = !is_known && world.wants(&view);
             if is_wanting {
                 self.look(&view, world);
@@ -766,8 +695,8 @@ impl Repair {
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);
             self.scanned = true;
-            self.space.retain(&self.unplaceable);
-            self.unplaceable_round.begin(self.unplaceable.len() as usize);
+            self.space.retain(self.work.unplaceable());
+            self.unplaceable_round.begin(self.work.unplaceable().len() as usize);
         }
     }
 
@@ -793,7 +722,7 @@ impl Repair {
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.
     fn try_unplaceable(&mut self, world: &World<'_>) {
-        let behind = |after: ChunkId| chunks_behind(&self.unplaceable, after);
+        let behind = |after: ChunkId| chunks_behind(self.work.unplaceable(), after);
         for chunk in self.unplaceable_round.go_on_within(
             &mut { UNPLACEABLE_PER_STEP },
             |chunk| world.looks_for(chunk),
@@ -819,20 +748,20 @@ impl Repair {
             && !view.lacks_minimum()
             && world.slow_member(view).is_none()
             && world.evacuation(view).is_none();
-        if !can_wait || self.queue.ahead_of(urgency) < MOST_QUEUED {
-            self.queue.look(view.chunk, urgency);
+        if !can_wait || self.work.queue().ahead_of(urgency) < MOST_QUEUED {
+            self.work.look(view.chunk, urgency);
         }
     }
 
     /// Looks again at fills whose primary has another connection or needs a reminder.
     fn review_fills(&mut self, world: &World<'_>) {
-        let stale = |(chunk, fill): (&ChunkId, &Fill)| {
-            let conn = world.registry.conn_for(fill.source.0, *chunk);
-            (conn != Some(fill.conn) || world.now.since(fill.told_at) >= REMIND).then_some(*chunk)
+        let stale = |(chunk, fill): (ChunkId, &Fill)| {
+            let conn = world.registry.conn_for(fill.source.0, chunk);
+            (conn != Some(fill.conn) || world.now.since(fill.told_at) >= REMIND).then_some(chunk)
         };
-        let again: Vec<ChunkId> = self.fills.iter().filter_map(stale).collect();
+        let again: Vec<ChunkId> = self.work.fills().filter_map(stale).collect();
         for chunk in again {
-            if !self.queue.contains(chunk) {
+            if !self.work.is_queued(chunk) {
                 self.look_at(chunk, world.state);
             }
         }
@@ -940,10 +869,12 @@ impl Repair {
                 && world.now.since(f.told_at) < REMIND
                 && f.source == source
         };
-        if self.fills.get(&chunk).is_some_and(knows) {
+        if self.work.fill(chunk).is_some_and(knows) {
             return None;
         }
         self.told(&view, world.state, world.registry, conn, world.now);
+        // An earlier master may have begun the copy.
+        view.with_role(Role::Learner).for_each(|cs| self.reserve(&view, cs, Reason::Repair, world));
         Some(Action::Fill { conn, view })
     }
 
@@ -962,8 +893,8 @@ impl Repair {
             self.end_fill(view.chunk, state, now);
         } else if let Some(source) = source_of(view, registry) {
             let (chunk, epoch) = (view.chunk, view.epoch);
-            let is_held_up = self.fills.get(&chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
-            let began = self.fills.get(&chunk).map_or(now, |fill| fill.began);
+            let is_held_up = self.work.fill(chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
+            let began = self.work.fill(chunk).map_or(now, |fill| fill.began);
             let catches_up = view.in_sync_until.iter().any(|(cs, _)| learners.contains(cs));
             let is_drained = |cs: CsId| state.cluster().cs(cs).is_some_and(|record| record.draining);
             let priority = match self.rebalancer.moves().priority(chunk) {
@@ -972,7 +903,7 @@ impl Repair {
                 Some(priority) if !view.in_sync().any(is_drained) => priority,
                 _ => Priority::Drain,
             };
-            self.fills.insert(
+            self.work.begin_fill(
                 chunk,
                 Fill { source, learners, priority, epoch, conn, began, told_at: now, is_held_up, catches_up },
             );

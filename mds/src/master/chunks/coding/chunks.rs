@@ -102,7 +102,7 @@ impl Order {
     }
 }
 
-pub(super) struct ConvertTask {
+pub struct ConvertTask {
     order: Order,
     link: Link,
     epoch: Epoch,
@@ -111,6 +111,15 @@ pub(super) struct ConvertTask {
 impl ConvertTask {
     pub fn only_measures(&self) -> bool {
         self.order.only_measures()
+    }
+}
+
+#[cfg(test)]
+impl Task {
+    pub fn sample(only_measures: bool) -> Task {
+        let order = if only_measures { Order::Measure } else { Order::Thaw };
+        let link = Link { base: ChunkId(1), stage: Stage::Coded, usage: Usage::default() };
+        Task::Convert(ConvertTask { order, link, epoch: Epoch(1) })
     }
 }
 
@@ -168,8 +177,6 @@ pub(super) struct Converter {
     hurried: BTreeSet<ChunkId>,
     /// Chunks of templates that have waited for the index of base policies, each with the log entry that it has to have read.
     awaits_index: BTreeMap<ChunkId, u64>,
-    /// Chunks whose base this master has proposed and not yet ordered, with the shard that is to write it.
-    proposed: BTreeMap<ChunkId, ConnId>,
     /// The last chunk that the scan has read.
     scanned: ChunkId,
     scan_at: Timestamp,
@@ -183,7 +190,7 @@ fn encode_after(state: &State) -> Duration {
 }
 
 /// Has the time logged by which the newest chunks and bases were made, so that the next master knows their age too.
-pub(super) fn note_births(jobs: &mut Jobs, cx: &mut Context<'_>) {
+pub(super) fn note_births(jobs: &mut Jobs<'_>, cx: &mut Context<'_>) {
     const NO_CHUNK: ChunkId = ChunkId(0);
     let (state, after_ms) = (cx.state, encode_after(cx.state).as_millis() as u64);
     let (last, last_ms) = state.chunks().coded().last_birth().unwrap_or_default();
@@ -215,12 +222,6 @@ fn is_unfit(view: &ChunkView, state: &State) -> bool {
 }
 
 impl Converter {
-    pub fn occupy(&self, scheduler: &mut Scheduler, registry: &CsRegistry) {
-        self.proposed
-            .values()
-            .for_each(|conn| scheduler.take(Priority::Coding, registry.shard_at(*conn), &[]));
-    }
-
     fn add(&mut self, chunk: ChunkId) {
         if self.todo.chunks.len() < MAX_TODO + self.hurried.len() {
             self.todo.chunks.insert(chunk);
@@ -310,7 +311,7 @@ impl Converter {
         }
     }
 
-    pub fn hurry(&mut self, file: FileId, jobs: &mut Jobs, state: &State) {
+    pub fn hurry(&mut self, file: FileId, jobs: &mut Jobs<'_>, state: &State) {
         let own = state.chunks_of(file, 0).map(|view| view.chunk);
         for chunk in own.flat_map(|chunk| oldest_on_base(chunk, state).into_iter().chain([chunk])) {
             self.todo.chunks.insert(chunk);
@@ -328,7 +329,7 @@ impl Converter {
     }
 
     /// See [`wire::coding::CodingReply::Failures`].
-    pub fn failures(&self, file: FileId, jobs: &Jobs, state: &State) -> u64 {
+    pub fn failures(&self, file: FileId, jobs: &Jobs<'_>, state: &State) -> u64 {
         let mut failures = 0;
         let mut base_policies = queries::BasePolicies::new(state);
         for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
@@ -416,7 +417,7 @@ impl Converter {
     pub fn work(
         &mut self,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) {
@@ -452,12 +453,12 @@ impl Converter {
         &mut self,
         chunk: ChunkId,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
         let (state, registry) = (cx.state, world.servers.registry);
-        let writer = self.proposed.remove(&chunk);
+        let writer = jobs.take_sealer(chunk);
         let Some(view) = state.chunk(chunk) else { return Outlook::Done };
         let shard = view.primary().and_then(|cs| Some((cs, registry.conn_for(cs, chunk)?)));
         let task = state.chunks().coded().base_link(chunk).map(|link| ConvertTask {
@@ -534,14 +535,14 @@ impl Converter {
         step: ChunkStep,
         conn: ConnId,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) {
         let (chunk, seals) = (view.chunk, matches!(step, ChunkStep::Seal { .. } | ChunkStep::Reseal { .. }));
         let needs_slot = seals || matches!(step, ChunkStep::Thaw { .. });
-        if jobs.propose(chunk, CodingOp::Chunk { chunk, epoch: view.epoch, step }, cx) && needs_slot {
-            self.proposed.extend(seals.then_some((chunk, conn)));
+        let op = CodingOp::Chunk { chunk, epoch: view.epoch, step };
+        if jobs.propose_for(chunk, op, seals.then_some(conn), cx) && needs_slot {
             self.add_begun(chunk);
             scheduler.take(Priority::Coding, world.servers.registry.shard_at(conn), &[]);
         }
@@ -554,7 +555,7 @@ impl Converter {
         task: ConvertTask,
         shard: (CsId, ConnId),
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
@@ -682,7 +683,7 @@ impl Converter {
         view: &ChunkView,
         conn: ConnId,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
@@ -706,10 +707,7 @@ impl Converter {
             Some(_) => return self.later(chunk),
             None if !self.is_due(view, cx) => return Outlook::Done,
             // A base of its own would store again what the two have in common.
-            None if related_clones(chunk, state).any(|related_clone| {
-                jobs.is_busy(related_clone) || self.proposed.contains_key(&related_clone)
-            }) =>
-            {
+            None if related_clones(chunk, state).any(|related_clone| jobs.has_begun(related_clone)) => {
                 return Outlook::Again;
             }
             None if !may_convert(conn, world, scheduler) => return Outlook::Again,
@@ -751,7 +749,7 @@ impl Converter {
         chunk: ChunkId,
         task: ConvertTask,
         end: JobEnd,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         found: &BTreeMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) {
@@ -863,7 +861,7 @@ impl Converter {
         Ok(Some(CodingOp::Chunk { chunk, epoch, step }))
     }
 
-    fn failed(&mut self, chunk: ChunkId, order: Order, why: &str, jobs: &mut Jobs, cx: &mut Context<'_>) {
+    fn failed(&mut self, chunk: ChunkId, order: Order, why: &str, jobs: &mut Jobs<'_>, cx: &mut Context<'_>) {
         tracing::info!(chunk = chunk.0, ?order, why, "conversion_failed");
         self.seen.get_mut(&chunk).into_iter().for_each(|seen| seen.is_settled = false);
         if let (TELL_AT_FAILURES, Some(view)) = (jobs.has_failed(chunk, cx.now()), cx.state.chunk(chunk)) {
@@ -875,7 +873,7 @@ impl Converter {
     }
 }
 
-fn may_measure(conn: ConnId, jobs: &Jobs) -> bool {
+fn may_measure(conn: ConnId, jobs: &Jobs<'_>) -> bool {
     let measures = |task: &&Task| matches!(task, Task::Convert(task) if task.only_measures());
     jobs.at(conn).filter(measures).count() < MEASURES_PER_SHARD
 }
@@ -933,7 +931,7 @@ fn is_lost(base: ChunkId, world: &World<'_>) -> bool {
 
 /// Whether a rebase should ask for the header, because the chunk may have left a base that can't be read. Such checks take
 /// turns with the job, which can end without the old base if a related chunk has compared the two.
-fn is_check_due(chunk: ChunkId, old: ChunkId, new: ChunkId, world: &World<'_>, jobs: &Jobs) -> bool {
+fn is_check_due(chunk: ChunkId, old: ChunkId, new: ChunkId, world: &World<'_>, jobs: &Jobs<'_>) -> bool {
     let (servers, coded) = (world.servers, world.servers.state.chunks().coded());
     let may_run = coded.base(new).is_some_and(|record| world.is_whole(record));
     !servers.registry.in_grace(servers.now)

@@ -35,7 +35,7 @@ const MAX_TRIES: u32 = 2;
 /// A base follows the widest failure domain, and there the lowest `per-domain`, among so many of its chunks.
 pub(super) const MAX_USERS: usize = 32;
 
-pub(super) struct RebuildTask {
+pub struct RebuildTask {
     on: CsId,
     priority: Priority,
     /// Since when the fragment is being made on a new server. `None` if it is verified or repaired where it is.
@@ -144,7 +144,7 @@ impl Rebuilder {
         self.scan.end_pause();
     }
 
-    pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs, state: &State) {
+    pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs<'_>, state: &State) {
         // A rebuild meets the damage that it is there to repair, and that of others which is known.
         let base = state.chunks().coded().base_with(fragment);
         let is_change = base.is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
@@ -247,7 +247,7 @@ impl Rebuilder {
     pub fn work(
         &mut self,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         found: &BTreeMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
@@ -287,7 +287,7 @@ impl Rebuilder {
         &mut self,
         subject: &Subject<'_>,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         found: &BTreeMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
@@ -348,7 +348,7 @@ impl Rebuilder {
         &mut self,
         subject: &Subject<'_>,
         world: &World<'_>,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
@@ -379,7 +379,7 @@ impl Rebuilder {
         id: ChunkId,
         RebuildTask { on, moves_since, .. }: RebuildTask,
         end: JobEnd,
-        jobs: &mut Jobs,
+        jobs: &mut Jobs<'_>,
         cx: &mut Context<'_>,
     ) {
         let Some((base, record, nth)) = cx.state.chunks().coded().base_with(id) else { return }; // It was deleted.
@@ -495,7 +495,7 @@ fn start(
     on: CsId,
     is_deep: bool,
     world: &World<'_>,
-    jobs: &mut Jobs,
+    jobs: &mut Jobs<'_>,
     scheduler: &mut Scheduler,
     cx: &mut Context<'_>,
 ) -> bool {

@@ -1,10 +1,10 @@
-//! The jobs that chunk servers have from this master, its proposals in flight, and the pauses after failures.
-//!
-//! Invariant: a chunk or fragment has at most one job or one proposal at a time.
+//! The jobs that chunk servers have from this master and its proposals in flight, which are entries of the [`WorkTable`],
+//! and the pauses after failures.
 
 use super::chunks::ConvertTask;
 use super::fragments::RebuildTask;
 use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::chunks::work::{Job, Reason, WorkTable};
 use crate::master::servers::registry::CsRegistry;
 use crate::server::{Context, Waiter};
 use crate::state::{CodingOp, Command, Internal};
@@ -21,34 +21,52 @@ const MAX_DOUBLINGS: u32 = 10;
 /// Failures are forgotten this long after their pause.
 const KEEP_FAILURES: Duration = Duration::from_secs(600);
 
-pub(super) enum Task {
+pub enum Task {
     Convert(ConvertTask),
     Rebuild(RebuildTask),
 }
 
-struct Job {
-    number: u64,
-    cs: CsId,
-    conn: ConnId,
-    task: Task,
+impl Task {
+    pub fn only_measures(&self) -> bool {
+        matches!(self, Task::Convert(task) if task.only_measures())
+    }
 }
 
-#[derive(Default)]
-pub(super) struct Jobs {
-    running: BTreeMap<ChunkId, Job>,
-    /// With the index of the entry.
-    proposed: BTreeMap<ChunkId, u64>,
-    /// Failures in a row, and the end of the pause.
-    failed: BTreeMap<ChunkId, (u32, Timestamp)>,
+/// Failures in a row, and the end of the pause.
+pub(super) type Pauses = BTreeMap<ChunkId, (u32, Timestamp)>;
+
+pub(super) struct Jobs<'a> {
+    work: &'a mut WorkTable,
+    failed: &'a mut Pauses,
 }
 
-impl Jobs {
+impl<'a> Jobs<'a> {
+    pub fn new(work: &'a mut WorkTable, failed: &'a mut Pauses) -> Jobs<'a> {
+        Jobs { work, failed }
+    }
+
+    /// Whether a job or a proposal for it has to wait.
     pub fn is_busy(&self, subject: ChunkId) -> bool {
-        self.running.contains_key(&subject) || self.proposed.contains_key(&subject)
+        !self.work.admits(subject, Reason::Coding)
+    }
+
+    /// Whether it has a job or a proposal, or is about to get the job of its seal.
+    pub fn has_begun(&self, subject: ChunkId) -> bool {
+        self.work.job(subject).is_some()
     }
 
     pub fn is_running(&self, subject: ChunkId) -> bool {
-        self.running.contains_key(&subject)
+        matches!(self.work.job(subject), Some(Job::Running { .. }))
+    }
+
+    /// The present job or proposal of a chunk or fragment needs so many bytes on a server.
+    pub fn reserve(&mut self, subject: ChunkId, cs: CsId, bytes: u64) {
+        self.work.reserve(subject, cs, bytes, Reason::Coding);
+    }
+
+    /// The bytes that copies and jobs take on a server, and that its reports may lack.
+    pub fn reserved(&self, cs: CsId) -> u64 {
+        self.work.reserved(cs)
     }
 
     pub fn is_paused(&self, subject: ChunkId, now: Timestamp) -> bool {
@@ -62,46 +80,81 @@ impl Jobs {
 
     /// Fragments that are being made on new servers.
     pub fn moving_fragments(&self) -> usize {
-        self.running.values().filter(|job| matches!(&job.task, Task::Rebuild(task) if task.moves())).count()
+        let moves = |job: &Job| matches!(job, Job::Running { task: Task::Rebuild(task), .. } if task.moves());
+        self.work.jobs().filter(|(_, job)| moves(job)).count()
     }
 
     /// The jobs of one shard.
     pub fn at(&self, conn: ConnId) -> impl Iterator<Item = &Task> {
-        self.running.values().filter(move |job| job.conn == conn).map(|job| &job.task)
+        self.work.jobs_at(conn).filter_map(|(_, job)| match job {
+            Job::Running { task, .. } => Some(task),
+            _ => None,
+        })
     }
 
     pub fn occupy(&self, scheduler: &mut Scheduler, registry: &CsRegistry) {
-        for job in self.running.values() {
-            match &job.task {
-                Task::Convert(task) if task.only_measures() => {}
-                Task::Convert(_) => scheduler.take(Priority::Coding, registry.shard_at(job.conn), &[]),
-                Task::Rebuild(task) => scheduler.take(task.priority(), None, &[job.cs]),
+        for (_, job) in self.work.jobs() {
+            match job {
+                Job::Proposed { sealer: None, .. } => {}
+                Job::Running { task, .. } if task.only_measures() => {}
+                Job::Running { task: Task::Rebuild(task), cs, .. } => {
+                    scheduler.take(task.priority(), None, &[*cs])
+                }
+                Job::Proposed { sealer: Some(conn), .. } | Job::SealDue(conn) | Job::Running { conn, .. } => {
+                    scheduler.take(Priority::Coding, registry.shard_at(*conn), &[])
+                }
             }
         }
     }
 
     /// Forgets applied proposals, and the jobs of shards that have lost their session: they have dropped them.
     pub fn review(&mut self, registry: &CsRegistry, cx: &Context<'_>) {
-        self.proposed.retain(|_, index| *index > cx.state.applied());
         let servers = registry.servers(cx);
-        self.running.retain(|subject, job| {
-            // A job on a stalled server never ends, and would keep another server from taking its place.
-            let leads = || cx.state.chunk(*subject).is_some_and(|view| view.primary() == Some(job.cs));
-            registry.conn_for(job.cs, *subject) == Some(job.conn)
-                && (!servers.fitness(job.cs).must_leave_sets() || leads())
-        });
+        let has_ended = |subject: ChunkId, job: &Job| match *job {
+            Job::Proposed { index, .. } => index <= cx.state.applied(),
+            Job::SealDue(_) => false,
+            Job::Running { cs, conn, .. } => {
+                // A job on a stalled server never ends, and would keep another server from taking its place.
+                let leads = || cx.state.chunk(subject).is_some_and(|view| view.primary() == Some(cs));
+                registry.conn_for(cs, subject) != Some(conn)
+                    || servers.fitness(cs).must_leave_sets() && !leads()
+            }
+        };
+        let ended = self.work.jobs().filter_map(|(subject, job)| has_ended(subject, job).then_some(subject));
+        for subject in ended.collect::<Vec<_>>() {
+            if let Some(Job::Proposed { sealer: Some(conn), .. }) = self.work.end_job(subject) {
+                self.work.begin_job(subject, Job::SealDue(conn));
+            }
+        }
         self.failed.retain(|_, (_, until)| cx.now() < until.after(KEEP_FAILURES));
     }
 
     /// Returns whether raft has taken it.
     pub fn propose(&mut self, subject: ChunkId, op: CodingOp, cx: &mut Context<'_>) -> bool {
-        assert!(!self.is_busy(subject), "{op:?} meets other work");
+        self.propose_for(subject, op, None, cx)
+    }
+
+    /// The same for an entry that may begin a seal, which the shard at `sealer` is to write.
+    pub fn propose_for(
+        &mut self,
+        subject: ChunkId,
+        op: CodingOp,
+        sealer: Option<ConnId>,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let command = Command::internal(cx.wall_ms(), Internal::Coding(Box::new(op)));
         let is_taken = cx.propose(&command, Waiter::Nobody).is_ok();
         if is_taken {
-            self.proposed.insert(subject, cx.consensus.last_index());
+            self.work.begin_job(subject, Job::Proposed { index: cx.consensus.last_index(), sealer });
         }
         is_taken
+    }
+
+    /// The shard that is to write the base which this master has proposed. It is named only once.
+    pub fn take_sealer(&mut self, chunk: ChunkId) -> Option<ConnId> {
+        let &Job::SealDue(conn) = self.work.job(chunk)? else { return None };
+        self.work.end_job(chunk);
+        Some(conn)
     }
 
     pub fn start(
@@ -112,15 +165,17 @@ impl Jobs {
         command: impl FnOnce(u64) -> CodingCommand,
         cx: &mut Context<'_>,
     ) {
-        assert!(!self.is_busy(subject), "chunk {subject} gets a second job");
+        assert!(!self.is_busy(subject), "a job for {subject} meets other work");
         let number = cx.io.random();
         cx.command_cs(conn, &CsCommand::Coding(Box::new(command(number))));
-        self.running.insert(subject, Job { number, cs, conn, task });
+        self.work.begin_job(subject, Job::Running { number, cs, conn, task });
     }
 
     pub fn end(&mut self, number: u64, conn: ConnId) -> Option<(ChunkId, Task)> {
-        let subject = *self.running.iter().find(|(_, job)| (job.number, job.conn) == (number, conn))?.0;
-        self.running.remove(&subject).map(|job| (subject, job.task))
+        let is_meant = |job: &Job| matches!(job, Job::Running { number: known, .. } if *known == number);
+        let (subject, _) = self.work.jobs_at(conn).find(|(_, job)| is_meant(job))?;
+        let Job::Running { task, .. } = self.work.end_job(subject)? else { return None };
+        Some((subject, task))
     }
 
     /// Returns how many jobs have failed in a row.

@@ -3,7 +3,7 @@
 //!
 //! | part | owns |
 //! |---|---|
-//! | `jobs` | the jobs in progress, the proposals in flight, and the pauses after failures |
+//! | `jobs` | the pauses after failures; it keeps jobs and proposals in the table of the work on each chunk |
 //! | `chunks` | which chunks are sealed, attached, measured, rebased or thawed next |
 //! | `cost`, `allowance` | whether that pays; the bytes that it may write |
 //! | `backlog` | which rebases go first and faster when they fall behind |
@@ -27,12 +27,14 @@ pub mod requests;
 mod spread;
 mod thaws;
 
+pub use jobs::Task;
 pub use spread::check_encoding;
 
 use super::dependence::Dependence;
 use super::placement::{CsView, Pool};
 use super::scan_budget::ScanBudget;
 use super::scheduler::Scheduler;
+use super::work::WorkTable;
 use crate::master::cluster::copy_rates::Copied;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
@@ -40,7 +42,7 @@ use crate::server::{Context, Requester};
 use crate::state::{BaseRecord, Refusal, State};
 use chunks::Converter;
 use fragments::Rebuilder;
-use jobs::{Jobs, Task};
+use jobs::{Jobs, Pauses};
 use shards::plural;
 use spread::{lack_of_domains, lack_of_places};
 use std::collections::BTreeMap;
@@ -124,7 +126,7 @@ pub fn check_removal(
 
 #[derive(Default)]
 pub struct Coding {
-    jobs: Jobs,
+    pauses: Pauses,
     converter: Converter,
     rebuilder: Rebuilder,
     /// While a recovery is open: where fragments were reported.
@@ -133,16 +135,23 @@ pub struct Coding {
 
 impl Coding {
     /// Tells the scheduler of the jobs that run or are about to.
-    pub fn occupy(&mut self, scheduler: &mut Scheduler, registry: &CsRegistry, cx: &Context<'_>) {
-        self.jobs.review(registry, cx);
-        self.jobs.occupy(scheduler, registry);
-        self.converter.occupy(scheduler, registry);
+    pub fn occupy(
+        &mut self,
+        work: &mut WorkTable,
+        scheduler: &mut Scheduler,
+        registry: &CsRegistry,
+        cx: &Context<'_>,
+    ) {
+        let mut jobs = Jobs::new(work, &mut self.pauses);
+        jobs.review(registry, cx);
+        jobs.occupy(scheduler, registry);
     }
 
     /// `is_calm`: no replica is being repaired.
     pub fn tick(
         &mut self,
         (pool, may_place): (&Pool, bool),
+        work: &mut WorkTable,
         scheduler: &mut Scheduler,
         budget: &mut ScanBudget,
         registry: &CsRegistry,
@@ -153,16 +162,17 @@ impl Coding {
             self.found.clear();
         }
         let world = World { servers: registry.servers(cx), pool, may_place };
-        chunks::note_births(&mut self.jobs, cx);
+        let jobs = &mut Jobs::new(work, &mut self.pauses);
+        chunks::note_births(jobs, cx);
         self.converter.scan(registry, budget, cx);
         self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), budget, cx);
-        self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
-        self.converter.work(&world, &mut self.jobs, scheduler, cx);
+        self.rebuilder.work(&world, jobs, scheduler, &self.found, cx);
+        self.converter.work(&world, jobs, scheduler, cx);
     }
 
     /// The fragments that were made on new servers since the last call, and how many are being made.
-    pub fn take_rebuilt(&mut self) -> (Vec<Copied>, usize) {
-        (std::mem::take(&mut self.rebuilder.rebuilt), self.jobs.moving_fragments())
+    pub fn take_rebuilt(&mut self, work: &mut WorkTable) -> (Vec<Copied>, usize) {
+        (std::mem::take(&mut self.rebuilder.rebuilt), Jobs::new(work, &mut self.pauses).moving_fragments())
     }
 
     pub fn base_changed(&mut self, base: ChunkId) {
@@ -196,9 +206,11 @@ impl Coding {
         &mut self,
         requester: Requester,
         report: CodingReport,
+        work: &mut WorkTable,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
+        let jobs = &mut Jobs::new(work, &mut self.pauses);
         match report {
             CodingReport::Surveyed(sequences) => {
                 return self.converter.surveyed(&sequences, cx.state, cx.now());
@@ -211,14 +223,12 @@ impl Coding {
                 let base = cx.state.chunks().coded().may_read(chunk, base).then_some(base);
                 return locate(requester, base, registry, cx);
             }
-            CodingReport::Suspect { fragment } => self.rebuilder.suspect(fragment, &self.jobs, cx.state),
-            CodingReport::Ended { job, end } => match self.jobs.end(job, requester.conn) {
+            CodingReport::Suspect { fragment } => self.rebuilder.suspect(fragment, jobs, cx.state),
+            CodingReport::Ended { job, end } => match jobs.end(job, requester.conn) {
                 Some((chunk, Task::Convert(task))) => {
-                    self.converter.ended(chunk, task, end, &mut self.jobs, &self.found, cx)
+                    self.converter.ended(chunk, task, end, jobs, &self.found, cx)
                 }
-                Some((fragment, Task::Rebuild(task))) => {
-                    self.rebuilder.ended(fragment, task, end, &mut self.jobs, cx)
-                }
+                Some((fragment, Task::Rebuild(task))) => self.rebuilder.ended(fragment, task, end, jobs, cx),
                 None => {} // Another master has given it, or this one has given it up.
             },
         }

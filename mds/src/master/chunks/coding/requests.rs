@@ -1,5 +1,6 @@
 //! The requests of tools about erasure coding.
 
+use super::jobs::Jobs;
 use crate::master::Master;
 use crate::server::Context;
 use crate::state::Refusal;
@@ -14,17 +15,18 @@ pub fn answer(
     master: &mut Master,
     cx: &Context<'_>,
 ) -> Result<MdsReply, Refusal> {
+    let jobs = &mut Jobs::new(&mut master.repair.work, &mut master.coding.pauses);
     let reply = match *request {
         CodingRequest::Encode { file } | CodingRequest::Progress { file } => {
             if matches!(request, CodingRequest::Encode { .. }) {
-                master.coding.converter.hurry(file, &mut master.coding.jobs, cx.state);
+                master.coding.converter.hurry(file, jobs, cx.state);
             }
             let progress = master.coding.converter.progress(file, master.registry.servers(cx))?;
             let space = master.report(cx).coding_stat_of(file);
             CodingReply::Progress(Progress { term: master.term(), space, ..progress })
         }
         CodingRequest::Failures { file } => {
-            CodingReply::Failures(master.coding.converter.failures(file, &master.coding.jobs, cx.state))
+            CodingReply::Failures(master.coding.converter.failures(file, jobs, cx.state))
         }
         CodingRequest::Encodings => {
             let mut all: Vec<EncodingInUse> = Vec::new();
@@ -52,7 +54,7 @@ pub fn answer(
                     detail: format!("there is no fragment {fragment}"),
                 });
             }
-            master.coding.rebuilder.suspect(fragment, &master.coding.jobs, cx.state);
+            master.coding.rebuilder.suspect(fragment, jobs, cx.state);
             return Ok(MdsReply::Done);
         }
         CodingRequest::Unshared { root, from } => master.report(cx).unshared_bases(root, from)?,

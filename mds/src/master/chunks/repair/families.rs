@@ -11,9 +11,9 @@
 //! its priority, and goes first only [`MAX_YIELDS`] times.
 
 use super::World;
-use super::queue::{Queue, Urgency};
 use crate::master::chunks::placement::{self, CsView};
 use crate::master::chunks::scheduler::{Priority, Source};
+use crate::master::chunks::work::{Urgency, WorkTable};
 use crate::state::{ChunkView, Liveness, State, queries};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -92,14 +92,14 @@ pub fn next_branch(
     chunk: ChunkId,
     waits: (Source, Urgency),
     copied: &[ChunkId],
-    queue: &Queue,
+    work: &WorkTable,
     state: &State,
 ) -> Option<ChunkId> {
     let [before, _] = state.chunks().families().related_clones(chunk);
     let mut head = None;
     let mut member = chunk;
     for related_clone in before.take(REACH) {
-        let is_in_run = queue.waits_for(related_clone) == Some(waits);
+        let is_in_run = work.waits_for(related_clone) == Some(waits);
         if related_clone > member || !is_in_run && !copied.contains(&related_clone) {
             head = Some(member);
         }
@@ -110,7 +110,7 @@ pub fn next_branch(
     }
     let follows_original = |head: ChunkId| {
         !writes_wait(head, state)
-            && ancestors(head, state).next().is_some_and(|original| queue.contains(original))
+            && ancestors(head, state).next().is_some_and(|original| work.is_queued(original))
     };
     head.filter(|head| !follows_original(*head))
 }
@@ -205,13 +205,12 @@ pub struct QueuePositions(BTreeMap<ChunkId, u8>);
 
 impl QueuePositions {
     /// The chunk to copy when it is the turn of this one: its oldest related clone that waits likewise. `None`: an older one is
-    /// about to wait too. `is_changing`: whether a change of a chunk's set is in flight.
+    /// about to wait too.
     pub fn take(
         &mut self,
         chunk: ChunkId,
         waits: (Source, Urgency),
-        queue: &Queue,
-        is_changing: &dyn Fn(ChunkId) -> bool,
+        work: &WorkTable,
         state: &State,
     ) -> Option<ChunkId> {
         if writes_wait(chunk, state) || self.0.get(&chunk) == Some(&MAX_YIELDS) {
@@ -220,10 +219,8 @@ impl QueuePositions {
         let [before, _] = state.chunks().families().related_clones(chunk);
         let mut oldest = Some(chunk);
         for related_clone in before.take(REACH) {
-            if queue.waits_for(related_clone) != Some(waits) {
-                let is_undecided = is_changing(related_clone)
-                    || queue.contains(related_clone) && !queue.is_waiting(related_clone);
-                oldest = oldest.filter(|_| !is_undecided);
+            if work.waits_for(related_clone) != Some(waits) {
+                oldest = oldest.filter(|_| !work.is_undecided(related_clone));
                 break;
             }
             oldest = Some(related_clone);

@@ -12,6 +12,7 @@
 use super::{World, source_of};
 use crate::master::chunks::placement::{CsView, Deviation};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::chunks::work::{Reason, WorkTable};
 use crate::state::ChunkView;
 use shards::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
@@ -68,8 +69,7 @@ pub struct Orders {
 pub struct Launcher<'a> {
     pub world: &'a World<'a>,
     pub scheduler: &'a mut Scheduler,
-    /// Whether a chunk is being copied, or a change of its set is in flight.
-    pub is_changing: &'a dyn Fn(ChunkId) -> bool,
+    pub work: &'a WorkTable,
     pub orders: Orders,
 }
 
@@ -256,7 +256,7 @@ impl Moves {
             };
             let waits_for_related_clone = batch.chunks[..batch.begun].iter().any(is_copied)
                 && !super::families::may_go_beside(chunk, hop.to, &is_copied, world.state);
-            if waits_for_related_clone || (launcher.is_changing)(chunk) {
+            if waits_for_related_clone || !launcher.work.admits(chunk, Reason::Move(batch.priority)) {
                 return true;
             }
             match world.state.chunk(chunk).filter(|view| may_move(view, hop.from, to, world)) {

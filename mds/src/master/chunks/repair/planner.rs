@@ -6,6 +6,7 @@ use super::levels::{Cost, Levels};
 use super::moves::{Hop, Launcher, Moves, is_movable};
 use crate::master::chunks::placement::Random;
 use crate::master::chunks::scheduler::Priority;
+use crate::master::chunks::work::Reason;
 use crate::state::ChunkView;
 use wire::{ChunkId, CsId};
 
@@ -38,9 +39,9 @@ impl<'a> Planner<'a, '_> {
         self.checks.checked_sub(1).map(|left| self.checks = left)
     }
 
-    /// Whether nothing else is being done with a chunk.
+    /// Whether a move of a chunk may be planned. One that is not urgent begins when a conversion has ended.
     pub fn is_free(&self, chunk: ChunkId) -> bool {
-        !self.moves.contains(chunk) && !(self.launcher.is_changing)(chunk)
+        !self.moves.contains(chunk) && self.launcher.work.admits(chunk, Reason::Move(Priority::Drain))
     }
 
     /// The chunks of a server, beginning with a random one.

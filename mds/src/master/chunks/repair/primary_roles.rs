@@ -12,7 +12,8 @@
 mod writer;
 
 use super::World;
-use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
+use crate::master::chunks::work::{Reason, WorkTable};
+use crate::state::{ChunkView, SetAction, SetChange, Stage, State, config, queries};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
@@ -39,8 +40,6 @@ pub type Consent<'a> = &'a dyn Fn(&ChunkView, CsId) -> bool;
 pub struct PrimaryRoles {
     files: BTreeMap<FileId, WrittenFile>,
     troubles: RecentTroubles,
-    /// The changes of the last step, until they are applied, and the writers that they were made for.
-    proposed: BTreeMap<ChunkId, (ClientId, FileId)>,
     next_step: Timestamp,
     moved: u64,
 }
@@ -98,10 +97,11 @@ impl PrimaryRoles {
         }
     }
 
-    /// The changes to propose now.
-    pub(super) fn step(&mut self, world: &World<'_>, consent: Consent) -> Vec<SetChange> {
-        if world.now < self.next_step || !self.proposed.is_empty() {
-            return Vec::new();
+    /// Proposes the next changes, once those of the last step are applied.
+    pub(super) fn step(&mut self, work: &mut WorkTable, world: &World<'_>, consent: Consent) {
+        if world.now < self.next_step || work.proposals().any(|(_, why, _)| matches!(why, Reason::Writer(..)))
+        {
+            return;
         }
         self.next_step = world.now.after(Duration::from_millis(1000 / STEPS_PER_S));
         self.troubles.update(world);
@@ -109,7 +109,7 @@ impl PrimaryRoles {
         let per_host = max_rate(world.state).div_ceil(STEPS_PER_S) as usize;
         let mut moves_to = BTreeMap::<&str, usize>::new();
         let mut checks = CHECKS_PER_STEP;
-        let mut changes = Vec::new();
+        let mut left = MOVES_PER_STEP;
         let mut due: Vec<_> = self.files.iter_mut().filter(|(_, written)| written.sweep.is_some()).collect();
         due.sort_by_key(|(_, written)| (written.is_settled, written.visited_at));
         for (&file, written) in due {
@@ -119,18 +119,21 @@ impl PrimaryRoles {
             let client = written.writer.client().expect("a sweep ends with its writer");
             let Some(host) = world.state.leases().host_of(client) else { continue };
             let moves = moves_to.entry(host).or_default();
-            let most = (per_host - *moves).min(MOVES_PER_STEP - changes.len());
+            let most = (per_host - *moves).min(left);
             if most == 0 {
                 continue;
             }
             let room = written.room.clone().filter(|_| !on(Mutant::LeadIgnoresRoom));
-            let change = |chunk| change_for(chunk, host, room.as_deref(), &self.troubles, consent, world);
+            let reason = Reason::Writer(client, file);
+            let change = |chunk| {
+                change_for(chunk, host, room.as_deref(), &self.troubles, consent, world)
+                    .filter(|_| work.admits(chunk, reason))
+            };
             let found = written.go_on(file, host, &mut checks, most, &change, world);
             *moves += found.len();
-            self.proposed.extend(found.iter().map(|change| (change.chunk, (client, file))));
-            changes.extend(found);
+            left -= found.len();
+            found.into_iter().for_each(|change| work.propose(change, reason, None));
         }
-        changes
     }
 
     fn forget_past_writers(&mut self, world: &World<'_>) {
@@ -143,16 +146,9 @@ impl PrimaryRoles {
         });
     }
 
-    /// A change of the chunk was applied or refused. Returns who needs its new map, if the change has moved the primary role.
-    pub fn change_done(&mut self, chunk: ChunkId, outcome: SetOutcome) -> Option<(ClientId, FileId)> {
-        let writer = self.proposed.remove(&chunk).filter(|_| outcome == SetOutcome::Changed)?;
+    /// A proposed change was applied. The next sweeps find the chunks of those that were not.
+    pub(super) fn count_move(&mut self) {
         self.moved += 1;
-        Some(writer)
-    }
-
-    /// The proposed changes will not be applied. The next sweeps find their chunks again.
-    pub(super) fn changes_lost(&mut self) {
-        self.proposed.clear();
     }
 
     /// How many leads this master has moved.

@@ -140,15 +140,16 @@ impl Repair {
     /// `due`: the replicas and fragments that are yet to be made, whether they are queued or not.
     pub fn stat_with(&self, due: u64, now: Timestamp) -> RepairStat {
         let progress = &self.progress;
-        let running = self.fills.len() as u64 + progress.rebuilding_fragments;
+        let running = self.work.fills().count() as u64 + progress.rebuilding_fragments;
         // While nothing is copied, what is due may have no place, or the rebuild may be paused.
         let due = if progress.per_s(now) > 0.0 { due } else { 0 };
-        let all = Work { waiting: due.saturating_sub(running).max(self.queue.waiting() as u64), running };
+        let all =
+            Work { waiting: due.saturating_sub(running).max(self.work.queue().waiting() as u64), running };
         let mut senders = BTreeMap::<CsId, Work>::new();
-        for ((cs, _), count) in self.queue.own_backlogs() {
+        for ((cs, _), count) in self.work.queue().own_backlogs() {
             senders.entry(cs).or_default().waiting += count as u64;
         }
-        for fill in self.fills.values() {
+        for (_, fill) in self.work.fills() {
             senders.entry(fill.source.0).or_default().running += 1;
         }
         // Chunks also wait for a sender that has no copy running, for a related clone or a receiver: it has no rate to go by.
@@ -156,7 +157,7 @@ impl Repair {
         RepairStat {
             waiting: all.waiting,
             copying: all.running,
-            without_place: self.unplaceable.len(),
+            without_place: self.work.unplaceable().len(),
             done: progress.done,
             copies_total: progress.replicas,
             chunks_per_s: progress.per_s(now),

@@ -9,10 +9,10 @@
 //! - a chunk goes together with its waiting descendants, and to a server that has the same neighbours to share extents;
 //! - with several replicas in each room, the primary role goes to the room that lacks one, and not back before the copy.
 
-use super::queue::{Queue, Urgency};
 use super::{World, families};
 use crate::master::chunks::placement::domain_of;
 use crate::master::chunks::scheduler::Source;
+use crate::master::chunks::work::{Reason, Urgency, WorkTable};
 use crate::state::{ChunkView, SetAction, SetChange};
 use std::collections::BTreeMap;
 use wire::mds_api::FailureDomain;
@@ -25,13 +25,8 @@ const ENOUGH: usize = 16;
 /// A chunk with more descendants is copied by its present primary. They can be handed over after it.
 const MOST_DESCENDANTS: usize = 128;
 
-/// What repair knows beyond its queue.
-pub struct Facts<'a> {
-    /// Whether a chunk is being copied, or a change of its set is in flight.
-    pub is_changing: &'a dyn Fn(ChunkId) -> bool,
-    /// Whether a server has recently failed to fill another one.
-    pub has_failed: &'a dyn Fn(CsId) -> bool,
-}
+/// Says whether a server has recently failed to fill another one.
+pub type HasFailed<'a> = &'a dyn Fn(CsId) -> bool;
 
 #[derive(Default)]
 pub struct Senders {
@@ -42,52 +37,46 @@ pub struct Senders {
 }
 
 impl Senders {
-    /// The changes to propose now. Their chunks have left the queue.
-    pub fn step(&mut self, queue: &mut Queue, facts: &Facts<'_>, world: &World<'_>) -> Vec<SetChange> {
-        let mut changes = Vec::new();
+    /// Proposes the next handovers.
+    pub fn step(&mut self, work: &mut WorkTable, has_failed: HasFailed<'_>, world: &World<'_>) {
         let mut coming = BTreeMap::<Source, usize>::new();
-        self.in_transit.retain(|chunk, _| {
-            !queue.is_waiting(*chunk) && (queue.contains(*chunk) || (facts.is_changing)(*chunk))
-        });
+        self.in_transit.retain(|chunk, _| work.is_undecided(*chunk) || work.is_changing(*chunk));
         self.in_transit.values().for_each(|source| *coming.entry(*source).or_default() += 1);
         let mut checks = CHECKS_PER_STEP;
-        for from in queue.sources_after(self.last_source) {
+        for from in work.queue().sources_after(self.last_source) {
             if checks == 0 {
                 break;
             }
             self.last_source = Some(from);
-            for (urgency, chunk) in queue.next_offers(from, CHECKS_PER_SOURCE.min(checks)) {
+            for (urgency, chunk) in work.queue_mut().next_offers(from, CHECKS_PER_SOURCE.min(checks)) {
                 checks = checks.saturating_sub(world.looks_for(chunk));
-                let backlog = |source| queue.backlog(source) + coming.get(&source).copied().unwrap_or(0);
-                let Some((to, views)) = hand_over(chunk, (from, urgency), &backlog, queue, facts, world)
+                let backlog =
+                    |source| work.queue().backlog(source) + coming.get(&source).copied().unwrap_or(0);
+                let Some((to, views)) = hand_over(chunk, (from, urgency), &backlog, work, has_failed, world)
                 else {
                     continue;
                 };
                 checks = checks.saturating_sub(views.len());
                 *coming.entry(to).or_default() += views.len();
-                for ChunkView { chunk, epoch, .. } in views {
-                    queue.remove(chunk);
-                    self.in_transit.insert(chunk, to);
-                    changes.push(SetChange { chunk, epoch, action: SetAction::Lead { cs: to.0 } });
-                }
+                views.iter().for_each(|view| self.pass_on(view, to, work));
             }
         }
-        changes
     }
 
     /// Hands a chunk to a shard in the room of its copy, unless enough wait there: a guest's writes go the long way meanwhile.
-    pub fn send_over(
-        &mut self,
-        chunk: ChunkId,
-        to: Source,
-        queue: &mut Queue,
-        world: &World<'_>,
-    ) -> Option<SetChange> {
+    pub fn send_over(&mut self, view: &ChunkView, to: Source, work: &mut WorkTable) -> bool {
         let coming = self.in_transit.values().filter(|source| **source == to).count();
-        let epoch = world.state.chunk(chunk).filter(|_| queue.backlog(to) + coming < ENOUGH)?.epoch;
-        queue.remove(chunk);
-        self.in_transit.insert(chunk, to);
-        Some(SetChange { chunk, epoch, action: SetAction::Lead { cs: to.0 } })
+        let has_room = work.queue().backlog(to) + coming < ENOUGH;
+        if has_room {
+            self.pass_on(view, to, work);
+        }
+        has_room
+    }
+
+    fn pass_on(&mut self, view: &ChunkView, to: Source, work: &mut WorkTable) {
+        self.in_transit.insert(view.chunk, to);
+        let change = SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Lead { cs: to.0 } };
+        work.propose(change, Reason::Sender, None);
     }
 }
 
@@ -104,7 +93,12 @@ fn sends_far(cs: CsId, view: &ChunkView, world: &World<'_>) -> bool {
 }
 
 /// The shard in the room of `target` that should make a whole copy instead of the primary.
-pub fn in_room_of(target: CsId, chunk: ChunkId, facts: &Facts<'_>, world: &World<'_>) -> Option<Source> {
+pub fn in_room_of(
+    target: CsId,
+    chunk: ChunkId,
+    has_failed: HasFailed<'_>,
+    world: &World<'_>,
+) -> Option<Source> {
     let view =
         world.state.chunk(chunk).filter(|view| view.policy.is_capped() && view.role_of(target).is_none())?;
     let from = view.primary().filter(|cs| sends_far(*cs, &view, world))?;
@@ -113,7 +107,7 @@ pub fn in_room_of(target: CsId, chunk: ChunkId, facts: &Facts<'_>, world: &World
         room(*cs) == room(target)
             && !sends_far(*cs, &view, world)
             && may_lead(*cs, &view, world)
-            && !(facts.has_failed)(*cs)
+            && !has_failed(*cs)
             && keeps_extent_sources(chunk, (from, *cs), world)
     };
     let to = view.in_sync().find(suits)?;
@@ -131,21 +125,21 @@ fn hand_over(
     chunk: ChunkId,
     waits: (Source, Urgency),
     backlog: &dyn Fn(Source) -> usize,
-    queue: &Queue,
-    facts: &Facts<'_>,
+    work: &WorkTable,
+    has_failed: HasFailed<'_>,
     world: &World<'_>,
 ) -> Option<(Source, Vec<ChunkView>)> {
     let state = world.state;
     let (from, urgency) = waits;
-    let waits_likewise = |chunk: &ChunkId| queue.waits_for(*chunk) == Some(waits);
+    let waits_likewise = |chunk: &ChunkId| work.waits_for(*chunk) == Some(waits);
     // The extent sources of a chunk that only moves have stayed on its present primary.
     let is_rebuild = matches!(urgency, Urgency::Missing { in_sync: 2.. } | Urgency::Duplicate);
-    if !is_rebuild || queue.backlog(from) < 2 || !waits_likewise(&chunk) {
+    if !is_rebuild || work.queue().backlog(from) < 2 || !waits_likewise(&chunk) {
         return None;
     }
     let view = state.chunk(chunk)?;
     let shards = view.in_sync().filter_map(|cs| Some((cs, world.registry.shard_for(cs, chunk)?)));
-    let able = shards.filter(|to| *to != from && may_lead(to.0, &view, world) && !(facts.has_failed)(to.0));
+    let able = shards.filter(|to| *to != from && may_lead(to.0, &view, world) && !has_failed(to.0));
     let able = able.filter(|to| !sends_far(to.0, &view, world) || sends_far(from.0, &view, world));
     let to = able.min_by_key(|to| backlog(*to)).filter(|to| backlog(*to) < ENOUGH)?;
     let descendants: Vec<ChunkId> = families::descendants(chunk, state).take(MOST_DESCENDANTS + 1).collect();
@@ -154,8 +148,8 @@ fn hand_over(
     }
     let group: Vec<ChunkId> =
         [chunk].into_iter().chain(descendants.into_iter().filter(waits_likewise)).collect();
-    let is_pending = |original| queue.contains(original) || (facts.is_changing)(original);
-    if backlog(to) + group.len() >= queue.backlog(from)
+    let is_pending = |original| work.is_queued(original) || work.is_changing(original);
+    if backlog(to) + group.len() >= work.queue().backlog(from)
         || !group.iter().all(|chunk| keeps_extent_sources(*chunk, (from.0, to.0), world))
         || families::ancestors(chunk, state).next().is_some_and(is_pending)
     {

@@ -8,6 +8,7 @@ use super::World;
 use super::levels::ReplicaSize;
 use crate::master::chunks::placement::claims::{is_duplicate, kept_replicas};
 use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::chunks::work::{Reason, WorkTable};
 use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
 use shards::Timestamp;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
-/// Within this time a server's report shows a copy or a deletion.
+/// Within this time a server's report shows a deletion.
 const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 const DROPS_PER_STEP: usize = 64;
 
@@ -25,13 +26,18 @@ pub fn replica_bytes(cs: CsId, world: &World<'_>) -> u64 {
     (ReplicaSize::on(cs, world).stored() as u64).min(health::MAX_REPLICA_BYTES)
 }
 
+/// Whether the recent copies and jobs on a server leave room for another copy.
+pub fn admits(server: &CsView, claim: Claim, work: &WorkTable) -> bool {
+    server.room_for(claim) > work.reserved(server.cs) || on(Mutant::RepairFillsCluster)
+}
+
 struct Change {
     bytes: u64,
     /// `None` while it is in progress.
     ended_at: Option<Timestamp>,
 }
 
-/// Copies or deletions that the reports of their servers may not show yet.
+/// Deletions that the reports of their servers may not show yet.
 #[derive(Default)]
 struct Unreported(BTreeMap<(CsId, ChunkId), Change>);
 
@@ -60,26 +66,12 @@ impl Unreported {
 
 #[derive(Default)]
 pub struct FreeSpace {
-    taken: Unreported,
     freed: Unreported,
     /// The chunks that had a duplicate on each server, and no better place for it, when they were last looked at.
     duplicates: BTreeMap<CsId, RoaringTreemap>,
 }
 
 impl FreeSpace {
-    /// Whether the recent copies to a server leave room for another one.
-    pub fn admits(&self, server: &CsView, claim: Claim) -> bool {
-        server.room_for(claim) > self.taken.bytes_on(server.cs) || on(Mutant::RepairFillsCluster)
-    }
-
-    pub fn copy_begins(&mut self, chunk: ChunkId, from: CsId, to: CsId, world: &World<'_>) {
-        self.taken.add(to, chunk, replica_bytes(from, world));
-    }
-
-    pub fn copies_to(&self, cs: CsId) -> usize {
-        self.taken.on(cs).filter(|change| change.ended_at.is_none()).count()
-    }
-
     /// A chunk has no better place than its present one.
     pub fn note_unplaceable(&mut self, view: &ChunkView, world: &World<'_>) {
         for cs in view.in_sync().filter(|cs| can_spare(view, *cs, world)) {
@@ -97,12 +89,11 @@ impl FreeSpace {
         self.duplicates.contains_key(&cs) || self.freed.on(cs).next().is_some()
     }
 
-    /// Returns the changes that drop duplicates. `is_changing`: a change or a copy of the chunk is in progress.
-    pub fn step(&mut self, world: &World<'_>, is_changing: &dyn Fn(ChunkId) -> bool) -> Vec<SetChange> {
+    /// Returns the changes that drop duplicates.
+    pub fn step(&mut self, world: &World<'_>, work: &WorkTable) -> Vec<SetChange> {
         let chunks = world.state.chunks();
-        self.taken.expire(world.now, |_, chunk| is_changing(chunk));
         self.freed.expire(world.now, |cs, chunk| {
-            chunks.deletions().contains(cs, chunk) || is_changing(chunk) && chunks.is_on(cs, chunk)
+            chunks.deletions().contains(cs, chunk) || work.is_changing(chunk) && chunks.is_on(cs, chunk)
         });
         self.duplicates.retain(|cs, chunks| !chunks.is_empty() && world.servers.contains_key(cs));
         let mut changes = BTreeMap::new();
@@ -115,7 +106,7 @@ impl FreeSpace {
                 && checks.next().is_some()
             {
                 duplicates.remove(chunk.0);
-                let is_free = !is_changing(chunk) && !changes.contains_key(&chunk);
+                let is_free = work.admits(chunk, Reason::Duplicate) && !changes.contains_key(&chunk);
                 let view = world.state.chunk(chunk).filter(|view| is_free && can_spare(view, cs, world));
                 let Some(view) = view else { continue };
                 let bytes = replica_bytes(cs, world);

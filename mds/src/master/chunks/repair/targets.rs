@@ -1,9 +1,9 @@
 //! The server to which repair copies a chunk, and the space that the copy may take there.
 
-use super::queue::Urgency;
 use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
 use crate::master::chunks::placement::{self, Claim, CsView, Deviation, Missing};
-use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
+use crate::master::chunks::work::Urgency;
+use crate::state::{self, ChunkView, Liveness};
 use wire::data::MAX_REPLICAS;
 use wire::{CsId, Role};
 
@@ -145,8 +145,6 @@ pub(super) fn move_closer(
 
 pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) -> Plan {
     let Some(source) = source_of(view, world.registry) else { return Plan::Nothing };
-    let action = SetAction::AddLearner { cs: target };
-    let change = SetChange { chunk: view.chunk, epoch: view.epoch, action };
     let coded = world.state.chunks().coded();
     let link = coded.base_link(view.chunk);
     let is_small =
@@ -162,5 +160,5 @@ pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &
     });
     let goes_last = claim == Some(Claim::Duplicate) && view.in_sync().count() > 1;
     let urgency = if goes_last { Urgency::Duplicate } else { urgency };
-    Plan::Copy { change, source, target, urgency, claim }
+    Plan::Copy { view: view.clone(), source, target, urgency, claim }
 }

@@ -403,7 +403,7 @@ impl Bench {
             panic!("no outcomes")
         };
         for (change, outcome) in changes.iter().zip(outcomes) {
-            self.repair.primary_roles().change_done(change.chunk, outcome);
+            self.repair.follows_writer(change.chunk, outcome);
         }
     }
 
@@ -624,10 +624,12 @@ fn chunks_that_may_get_no_new_place_are_not_looked_at_again_and_again() {
     b.may_place = false;
     b.disconnect(cs[2]);
     let last = b.views()[999].chunk;
-    b.run_until(2000, |b| b.state.chunk(last).unwrap().in_sync().count() == 2 && b.repair.queue.is_empty());
+    b.run_until(2000, |b| {
+        b.state.chunk(last).unwrap().in_sync().count() == 2 && b.repair.work.queue().is_empty()
+    });
     for _ in 0..1000 {
         b.iterate();
-        assert!(b.repair.queue.is_empty(), "others would wait for them");
+        assert!(b.repair.work.queue().is_empty(), "others would wait for them");
     }
     b.may_place = true;
     b.run_until(1000, |b| b.copies() > 0);
@@ -667,7 +669,7 @@ fn copies_held_up_by_damage_hold_up_no_others() {
         b.repair.may_give_up(view.chunk, view.epoch, false, &b.state);
     }
     b.run_until(100, |b| b.repair.stat(b.now).copying == 8);
-    let held_up = |b: &Bench| b.repair.fills.values().filter(|fill| fill.is_held_up).count();
+    let held_up = |b: &Bench| b.repair.work.fills().filter(|(_, fill)| fill.is_held_up).count();
     b.iterations(600);
     assert_eq!(held_up(&b), 4, "also when the primary has been reminded");
     let view = b.views().remove(0);
@@ -1101,12 +1103,12 @@ fn while_very_many_are_queued_others_join_them_only_if_they_can_not_wait() {
     b.drain(cs[4], true);
     b.find_slow(cs[3]);
     let source = (cs[0], ShardIndex(0));
-    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, Urgency::OtherTier));
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.wait(ChunkId(n), source, Urgency::OtherTier));
     b.iterate();
     let replicas = |b: &Bench| b.views().iter().map(|v| v.replicas.len()).collect::<Vec<_>>();
     assert_eq!(replicas(&b), [3, 2, 3, 2], "the others are copied");
     assert_eq!(b.views()[3].primary(), Some(cs[1]), "the slow server leads no more");
-    b.repair.queue = Queue::default();
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.forget(ChunkId(n)));
     b.run_until(1000, |b| replicas(b) == [2, 2, 2, 2]);
 }
 
@@ -1121,16 +1123,17 @@ fn more_replicas_for_all_chunks_do_not_queue_them_all() {
     b.drain(cs[3], true);
     let (source, urgency) = ((CsId(99), ShardIndex(0)), Urgency::Missing { in_sync: 2 });
     b.limits.from_shard = 0;
-    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, urgency));
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.wait(ChunkId(n), source, urgency));
     b.iterations(5);
     let stages: Vec<Stage> = b.views().iter().map(|view| b.repair.stage(view.chunk)).collect();
     assert_eq!(stages, [Stage::Idle, Stage::Waiting, Stage::Waiting], "those in more danger are queued");
     let first = b.views()[0].chunk;
-    b.repair.unplaceable.insert(first.0);
+    b.repair.work.set_unplaceable(first, true);
     b.repair.scan_anew(&b.state);
     b.iterations(5);
     assert_eq!(b.repair.stage(first), Stage::WithoutPlace, "nor is one queued that has had no place");
-    (b.repair.queue, b.limits.from_shard) = (Queue::default(), 8);
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.forget(ChunkId(n)));
+    b.limits.from_shard = 8;
     b.run_until(2000, |b| b.views().iter().all(|view| view.in_sync().count() == 3));
 }
 

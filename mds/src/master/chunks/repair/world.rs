@@ -1,8 +1,8 @@
 //! The cluster as one step of repair sees it, and what that says about a single chunk.
 
-use super::queue::Urgency;
 use super::{KEEP, evacuation, lost_learners};
 use crate::master::chunks::placement::{self, Availability, CsView, Deviation, Pool};
+use crate::master::chunks::work::Urgency;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};

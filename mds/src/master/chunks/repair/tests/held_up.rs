@@ -72,5 +72,5 @@ fn a_learner_that_has_joined_ends_the_preference() {
     assert!(learner_when_allowed(&mut b).is_err());
     change(&mut b, SetAction::Joined { cs: cs[1] });
     b.iterations(2);
-    assert!(b.repair.held_up.is_empty());
+    assert!(b.views().iter().all(|view| !b.repair.work.is_held_up(view.chunk)));
 }

@@ -1,4 +1,4 @@
-//! Which chunk is repaired next.
+//! Which chunk is repaired next: an index of the table.
 //!
 //! Chunks are first *looked at*, to see what they need. Those that need a copy then *wait* for a free slot of the shard
 //! that leads them. So a busy source delays only the chunks that need it, and of these the most endangered goes first,
@@ -62,25 +62,12 @@ impl Waiting {
 pub struct Queue {
     checks: Ordered,
     waiting: BTreeMap<Source, Waiting>,
-    /// Where each chunk is queued.
-    at: BTreeMap<ChunkId, (Option<Source>, Urgency)>,
     counts: BTreeMap<Urgency, usize>,
 }
 
 impl Queue {
-    /// Queues a chunk to be looked at, and removes it from where it was.
-    pub fn look(&mut self, chunk: ChunkId, urgency: Urgency) {
-        self.put(chunk, None, urgency);
-    }
-
-    /// Lets a chunk wait for a slot.
-    pub fn wait(&mut self, chunk: ChunkId, source: Source, urgency: Urgency) {
-        self.put(chunk, Some(source), urgency);
-    }
-
-    fn put(&mut self, chunk: ChunkId, source: Option<Source>, urgency: Urgency) {
-        self.remove(chunk);
-        self.at.insert(chunk, (source, urgency));
+    /// Without a source, the chunk is to be looked at.
+    pub(super) fn insert(&mut self, chunk: ChunkId, (source, urgency): (Option<Source>, Urgency)) {
         *self.counts.entry(urgency).or_default() += 1;
         match source {
             None => self.checks.insert((urgency, chunk)),
@@ -88,8 +75,7 @@ impl Queue {
         };
     }
 
-    pub fn remove(&mut self, chunk: ChunkId) {
-        let Some((source, urgency)) = self.at.remove(&chunk) else { return };
+    pub(super) fn remove(&mut self, chunk: ChunkId, (source, urgency): (Option<Source>, Urgency)) {
         self.counts.entry(urgency).and_modify(|count| *count -= 1);
         let Some(source) = source else {
             self.checks.remove(&(urgency, chunk));
@@ -103,24 +89,8 @@ impl Queue {
         }
     }
 
-    pub fn contains(&self, chunk: ChunkId) -> bool {
-        self.at.contains_key(&chunk)
-    }
-
-    /// Whether it waits for a slot.
-    pub fn is_waiting(&self, chunk: ChunkId) -> bool {
-        self.at.get(&chunk).is_some_and(|(source, _)| source.is_some())
-    }
-
-    /// The shard whose slot it waits for, and how urgently.
-    pub fn waits_for(&self, chunk: ChunkId) -> Option<(Source, Urgency)> {
-        self.at.get(&chunk).and_then(|(source, urgency)| Some(((*source)?, *urgency)))
-    }
-
-    pub fn next_check(&mut self) -> Option<ChunkId> {
-        let (_, chunk) = *self.checks.first()?;
-        self.remove(chunk);
-        Some(chunk)
+    pub(super) fn first_check(&self) -> Option<ChunkId> {
+        self.checks.first().map(|(_, chunk)| *chunk)
     }
 
     /// Shards that chunks wait for, beginning behind `last`.
@@ -159,7 +129,7 @@ impl Queue {
 
     /// Chunks that wait for a slot.
     pub fn waiting(&self) -> usize {
-        self.at.len() - self.checks.len()
+        self.counts.values().sum::<usize>() - self.checks.len()
     }
 
     /// The backlogs of which no other shard takes a part, as they are of last replicas or of moves.
@@ -176,40 +146,6 @@ impl Queue {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.at.is_empty()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use wire::{CsId, ShardIndex};
-
-    #[test]
-    fn the_most_endangered_goes_first_for_each_source() {
-        let missing = |in_sync| Urgency::Missing { in_sync };
-        let (a, b) = ((CsId(1), ShardIndex(0)), (CsId(2), ShardIndex(0)));
-        let mut q = Queue::default();
-        for chunk in 1..=3 {
-            q.look(ChunkId(chunk), missing(2));
-        }
-        q.look(ChunkId(3), missing(1));
-        assert_eq!(q.next_check(), Some(ChunkId(3)), "looked at again, as more urgent");
-        q.wait(ChunkId(3), a, missing(1));
-        q.wait(ChunkId(1), a, Urgency::Leaving);
-        q.wait(ChunkId(4), a, Urgency::Shared);
-        q.wait(ChunkId(2), b, missing(2));
-        let first = |q: &Queue, source| q.next_waiting(source, 9).iter().map(|w| w.1.0).collect::<Vec<_>>();
-        assert_eq!((first(&q, a), first(&q, b)), (vec![3, 4, 1], vec![2]));
-        assert_eq!((q.waiting(), q.next_check()), (4, None));
-        q.look(ChunkId(4), missing(0));
-        assert_eq!((first(&q, a), q.waiting(), q.contains(ChunkId(4))), (vec![3, 1], 3, true));
-        assert!(
-            !q.is_waiting(ChunkId(4)) && q.is_waiting(ChunkId(3)),
-            "one that is looked at does not wait yet"
-        );
-        assert_eq!([missing(0), missing(2), Urgency::Leaving].map(|u| q.ahead_of(u)), [1, 3, 4]);
-        q.remove(ChunkId(2));
-        assert_eq!(q.sources_after(None), [a]);
+        self.checks.is_empty() && self.waiting.is_empty()
     }
 }
