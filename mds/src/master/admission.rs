@@ -160,7 +160,7 @@ impl Master {
             MdsRequest::Properties(request) => properties::sets_encoding(request),
             _ => false,
         };
-        if needs_servers && self.registry.in_grace(now) && !deadline.is_over(now) {
+        if needs_servers && self.registry.phase(cx).awaits_servers() && !deadline.is_over(now) {
             return wait(Wait::Servers);
         }
         if let MdsRequest::Volumes(request) = request
@@ -221,7 +221,7 @@ impl Master {
     ) -> Result<(), Refusal> {
         match request {
             MdsRequest::Properties(request) => properties::check(request, self.registry.servers(cx)),
-            MdsRequest::ReportBadReplica { .. } => self.check_not_old(),
+            MdsRequest::ReportBadReplica { .. } => self.check_not_old(cx),
             MdsRequest::Snapshot(request) => self.check_snapshot(request, cx),
             MdsRequest::TakeOut { node } => nodes::may_take_out(requester.conn, *node, cx),
             MdsRequest::ChangeKey(KeyStep::Finish { force: false }) => nodes::may_finish_key_change(cx),
@@ -252,8 +252,8 @@ impl Master {
     }
 
     /// Refuses what would change chunks if this state is an old copy.
-    pub(super) fn check_not_old(&self) -> Result<(), Refusal> {
-        if self.registry.is_old_copy() {
+    pub(super) fn check_not_old(&self, cx: &Context<'_>) -> Result<(), Refusal> {
+        if !self.phase(cx).may_change_chunks() {
             let detail = "the metadata is older than the data: see get-event".to_string();
             return Err(Refusal { status: Status::TooFewServers, detail });
         }

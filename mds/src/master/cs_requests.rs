@@ -81,7 +81,7 @@ impl Master {
             }
             // Until chunk servers have had time to register, those that are gone for good count as up: a damaged copy
             // would be given up though it is the last one.
-            CsRequest::Damaged { .. } if self.registry.in_grace(cx.now()) => {
+            CsRequest::Damaged { .. } if self.registry.phase(cx).awaits_servers() => {
                 self.waiting.keep_early(requester, Request::Cs(request));
             }
             CsRequest::Damaged { chunks, reason } => {
@@ -240,7 +240,7 @@ impl Master {
         self.inventory.expect_reports(now);
         self.archive.registered(r, requester.conn, now);
         self.announce(r.cs, Change::Session, cx);
-        match self.registry.in_grace(now) {
+        match self.registry.phase(cx).awaits_servers() {
             true => self.coding.meet_server(r.cs),
             false => self.coding.unconfirm_server(r.cs, false),
         }
@@ -283,7 +283,7 @@ impl Master {
         changes: Vec<SetChange>,
         cx: &mut Context<'_>,
     ) {
-        if !changes.is_empty() && !self.registry.is_old_copy() {
+        if !changes.is_empty() && self.phase(cx).may_change_chunks() {
             return self.sets.ask(requester, chunks, changes);
         }
         // Only the confirmed master may say that a chunk is gone.

@@ -2,10 +2,10 @@
 //!
 //! A [`Master`] exists while this server leads a raft term and is built anew for each term, so nothing volatile outlives
 //! it. It is *ready* once its state holds everything that earlier masters committed, and it has found no newer
-//! archive ([`cluster::log_check`]); until then requests wait.
+//! archive ([`cluster::log_check`]); until then requests wait. Its [`Phase`] says what else it may do.
 //!
 //! The master routes: [`requests`] and [`queries`] of clients, [`cs_requests`], the [`outcomes`] of applied commands, and
-//! periodic [`duties`]. Each of its parts owns one concern's state, and gets the rest as arguments.
+//! periodic [`jobs`]. Each of its parts owns one concern's state, and gets the rest as arguments.
 //!
 //! The parts are in five folders: [`servers`], [`chunks`], [`clients`], [`files`] and [`cluster`].
 //!
@@ -21,9 +21,10 @@ pub mod chunks;
 pub mod clients;
 pub mod cluster;
 mod cs_requests;
-mod duties;
 pub mod files;
+mod jobs;
 mod outcomes;
+pub mod phase;
 mod queries;
 pub mod reads;
 mod requests;
@@ -48,6 +49,7 @@ use cluster::health::HealthWatch;
 use cluster::license::LicenseWatch;
 use cluster::log_check::LogCheck;
 use cluster::quorum::Quorum;
+use phase::Phase;
 use reads::Reads;
 use servers::changes::Change;
 use servers::registry::{CsRegistry, GRACE_PER_SHARD};
@@ -67,8 +69,8 @@ pub struct Master {
     term: u64,
     since: Timestamp,
     ready: bool,
-    /// When the slow duties are due next.
-    slow_at: Timestamp,
+    /// When the jobs of that period are due next.
+    half_second_at: Timestamp,
     reads: Reads<Read>,
     waiting: Waiting,
     sessions: Sessions,
@@ -131,6 +133,10 @@ impl Master {
         self.term
     }
 
+    fn phase(&self, cx: &Context<'_>) -> Phase {
+        if self.ready && !self.log_check.holds() { self.registry.phase(cx) } else { Phase::STARTING }
+    }
+
     /// Whether the state holds all that earlier masters committed.
     pub fn is_caught_up(&self) -> bool {
         self.ready || self.log_check.is_searching()
@@ -180,7 +186,8 @@ impl Master {
 
     /// The programs that serve metrics. `None` while a new master may not have heard from all of them.
     pub fn targets(&self, cx: &Context<'_>) -> Option<Vec<::metrics::Target>> {
-        let is_complete = self.ready && self.registry.age(cx.now()) >= cluster::targets::ALL_REPORTED_AFTER;
+        let is_complete =
+            self.phase(cx).serves() && self.registry.age(cx.now()) >= cluster::targets::ALL_REPORTED_AFTER;
         is_complete.then(|| self.targets.list(&self.sessions, cx.state))
     }
 
@@ -354,7 +361,7 @@ impl Master {
 
     /// `last`: further attempts from there are refused for a while. Of the others one entry a second is enough.
     pub fn wrong_password(&mut self, from: SocketAddr, last: bool, cx: &mut Context<'_>) {
-        if self.ready && (last || self.events.may_log("passwords", WARN_AGAIN, cx.now())) {
+        if self.phase(cx).serves() && (last || self.events.may_log("passwords", WARN_AGAIN, cx.now())) {
             let more = if last { "; further attempts from there are refused for a minute" } else { "" };
             cx.log_event(
                 "MDS",

@@ -201,7 +201,7 @@ impl Master {
             MdsRequest::RemovalStat { cs } => removal::stat(*cs, &self.repair, self.registry.servers(cx)),
             // A new master does not know yet which servers are up.
             MdsRequest::MayRemoveCs { .. }
-                if self.registry.in_grace(cx.now()) && !read.deadline.is_over(cx.now()) =>
+                if self.registry.phase(cx).awaits_servers() && !read.deadline.is_over(cx.now()) =>
             {
                 return self.await_servers(read.requester, request.clone(), read.deadline, cx);
             }
@@ -265,7 +265,7 @@ impl Master {
 
     /// Whether servers of these chunks may not have registered with this new master yet.
     pub(super) fn awaits_addresses(&self, views: &[ChunkView], cx: &Context<'_>) -> bool {
-        self.registry.in_grace(cx.now())
+        self.registry.phase(cx).awaits_servers()
             && views.iter().any(|v| v.in_sync().any(|cs| self.registry.addr_for(cs, v.chunk).is_none()))
     }
 
@@ -283,7 +283,7 @@ impl Master {
     /// Whether chunk servers may not have told this new master yet how much space they have.
     fn awaits_space(&self, cx: &Context<'_>) -> bool {
         let now = cx.now();
-        self.registry.in_grace(now)
+        self.registry.phase(cx).awaits_servers()
             && self.registry.servers(cx).views().keys().any(|cs| self.registry.away(*cs, now).is_some())
     }
 
@@ -291,7 +291,7 @@ impl Master {
     /// it lacks. So the request is refused if this state is an old copy: the chunks may have moved since.
     pub(super) fn reply_sets(&mut self, requester: Requester, chunks: &[ChunkId], cx: &mut Context<'_>) {
         let newest = cx.state.chunks().newest();
-        if self.registry.is_old_copy() || chunks.iter().any(|chunk| *chunk > newest) {
+        if !self.registry.phase(cx).may_change_chunks() || chunks.iter().any(|chunk| *chunk > newest) {
             let why = "the metadata is older than the data".to_string();
             return cx.refuse(requester, Status::NotFound, why);
         }

@@ -323,7 +323,7 @@ impl Master {
             return cx.reply(requester, &MdsReply::Done);
         }
         match upgrade::versions(&self.registry, &self.sessions, cx).obstacles(level) {
-            Some(_) if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) => {
+            Some(_) if self.registry.phase(cx).awaits_servers() && !deadline.is_over(cx.now()) => {
                 self.await_servers(requester, MdsRequest::Finalize { level }, deadline, cx);
             }
             Some(why) => cx.refuse(requester, Status::NotSupported, why),
@@ -390,7 +390,7 @@ impl Master {
         let failed: Vec<CsId> = failed.collect();
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
         let change = leave_out(&view, failed.clone(), servers, || &[]);
-        if let Some(change) = change.filter(|_| !self.registry.is_old_copy()) {
+        if let Some(change) = change.filter(|_| self.phase(cx).may_change_chunks()) {
             return self.sets.ask(requester, vec![chunk], vec![change]);
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
@@ -451,7 +451,7 @@ impl Master {
             }
         };
         // A new chunk would get the id of one that exists already.
-        if cx.refuses(requester, self.check_not_old()) {
+        if cx.refuses(requester, self.check_not_old(cx)) {
             return;
         }
         let license = self.license.status();
@@ -475,7 +475,7 @@ impl Master {
                     Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
                 self.mutate(requester, &command, cx);
             }
-            None if !deadline.is_over(cx.now()) && self.registry.in_grace(cx.now()) => {
+            None if !deadline.is_over(cx.now()) && self.registry.phase(cx).awaits_servers() => {
                 let request = MdsRequest::Allocate { client, file, lease, first, count };
                 self.await_servers(requester, request, deadline, cx);
             }

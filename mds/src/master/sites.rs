@@ -20,7 +20,9 @@ impl Master {
         if !is_valid || cluster.mds_list().all(|(id, _)| id != from) {
             return;
         }
-        if let Some(place) = change_of_place(&report, cluster.place_of(from)).filter(|_| self.ready) {
+        if let Some(place) =
+            change_of_place(&report, cluster.place_of(from)).filter(|_| self.phase(cx).serves())
+        {
             cx.propose_own(Internal::Sites(Box::new(SiteOp::Place { mds: from, place })));
         }
         if from != cx.me {

@@ -220,7 +220,7 @@ impl Report<'_, '_> {
         let is_recent = now < counting.not_before && !counting.is_outdated();
         let pauses = counting.after == ChunkId(0) && (is_recent || self.are_counts_valid(CALM_PAUSE));
         // Chunks of servers that have not found a new master yet would count as offline.
-        if self.servers.registry.in_grace(now) || pauses || !self.counts_by_and_by() {
+        if self.servers.phase().awaits_servers() || pauses || !self.counts_by_and_by() {
             return None;
         }
         let chunks = take_with_bases(state.chunks().ids_after(counting.after), budget, state);

@@ -84,7 +84,7 @@ impl Report<'_, '_> {
             lagging_mds: self.quorum.lagging(cx),
             full_mds: self.quorum.full(cx),
             refuses_metadata: self.quorum.disks_are_full(cx),
-            is_old_copy: registry.is_old_copy(),
+            is_old_copy: !registry.phase(cx).may_change_chunks(),
             unchecked_log: self.log_check.overdue(),
             mds_paths: watch.paths.between_mds(cx),
             cs_paths: watch.paths.between_cs(servers),
@@ -109,7 +109,7 @@ impl Report<'_, '_> {
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),
-            archive: (self.archive.has_had_servers(now) && !registry.is_old_copy())
+            archive: (self.archive.has_had_servers(now) && registry.phase(cx).may_change_chunks())
                 .then(|| self.archive.stat(cx.state, now)),
             late_mirrors: self.late_mirrors(shows_paths),
             mirror_conflicts: self.with_paths(

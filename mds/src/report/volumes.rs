@@ -144,8 +144,7 @@ impl Lister<'_, '_, '_, '_> {
             return (Some(ChunkState::Healthy), false);
         }
         // The chunks of servers that have yet to find a new master would count as offline.
-        if report.servers.registry.in_grace(report.servers.now) && report.servers.tally().status == "unknown"
-        {
+        if report.servers.phase().awaits_servers() && report.servers.tally().status == "unknown" {
             return (None, false);
         }
         let (mut worst, mut is_lossy) = (ChunkState::Healthy, false);

@@ -62,10 +62,7 @@ fn place_on_last_resorts(
     cx: &mut Context<'_>,
 ) -> Option<Vec<CsId>> {
     let minimum = usize::from(policy.minimum);
-    if !policy.is_capped() && pool.candidate_count() >= minimum
-        || registry.in_grace(cx.now())
-        || registry.is_old_copy()
-    {
+    if !policy.is_capped() && pool.candidate_count() >= minimum || !registry.phase(cx).may_move_data() {
         return None;
     }
     let spare = registry.servers(cx).last_resorts(pool);

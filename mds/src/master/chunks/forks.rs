@@ -112,7 +112,8 @@ impl Forks {
 /// Goes on with an unfinished fork. Returns the set of its original, and whom to ask: the servers that have not made it
 /// yet, and the primary of the original, which they wait for.
 pub fn pursue(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) -> Option<(ChunkSet, Vec<ConnId>)> {
-    let (from, missing) = cx.state.chunks().forks().progress(to).filter(|_| !registry.is_old_copy())?;
+    let (from, missing) =
+        cx.state.chunks().forks().progress(to).filter(|_| registry.phase(cx).may_change_chunks())?;
     let view = cx.state.chunk(from)?;
     let asked = missing.iter().copied().chain(view.primary().filter(|cs| !missing.contains(cs)));
     let conns = asked.filter_map(|cs| registry.conn_for(cs, from)).collect();

@@ -14,8 +14,6 @@ use wire::cs_api::{ChunkReport, CsCommand, CsReply};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, ShardIndex};
 
-/// Reported chunks processed in one tick: takes some ms.
-const REPORTED_PER_TICK: usize = 10_000;
 /// Within this time a registered shard has begun to report its chunks, the newest first.
 const REPORTS_WITHIN: Duration = Duration::from_secs(1);
 const REPEAT_DELETES: Duration = Duration::from_secs(30);
@@ -65,9 +63,9 @@ impl Inventory {
     }
 
     /// Processes some waiting reports: a new master gets those of all shards at once. An answered shard sends more.
-    pub fn read_reports(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+    pub fn read_reports(&mut self, budget: usize, registry: &CsRegistry, cx: &mut Context<'_>) {
         let mut chunks_read = 0;
-        while chunks_read < cx.pace.scale(REPORTED_PER_TICK)
+        while chunks_read < budget
             && let Some((requester, chunks)) = self.reports.pop_front()
         {
             chunks_read += chunks.len();
@@ -89,7 +87,7 @@ impl Inventory {
         let known = |r: &&ChunkReport| cx.state.chunks().contains(r.chunk);
         self.reported.extend(chunks.iter().filter(known).map(|r| r.chunk.0));
         let strays = cx.state.chunks().strays(cs, chunks);
-        if strays.is_empty() || registry.is_old_copy() {
+        if strays.is_empty() || !registry.phase(cx).may_change_chunks() {
             return cx.reply_cs(requester, &CsReply::Done);
         }
         tracing::info!(cs = cs.0, chunks = strays.len(), "cs_has_strays");
@@ -153,7 +151,7 @@ fn look_for_newer(cs: CsId, chunks: &[ChunkReport], registry: &mut CsRegistry, c
 /// Sends deletions to the shards that own the chunks. Shards that are not connected get them when they are back
 /// (`repeat_deletes`).
 pub fn delete_chunks(cs: CsId, chunks: Vec<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
-    if registry.is_old_copy() {
+    if !registry.phase(cx).may_change_chunks() {
         return;
     }
     let mut by_conn: BTreeMap<ConnId, Vec<ChunkId>> = BTreeMap::new();

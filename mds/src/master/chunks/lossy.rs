@@ -11,7 +11,6 @@ use std::time::Duration;
 use wire::cs_api::CsCommand;
 use wire::{ChunkId, Role};
 
-const CHUNKS_AT_ONCE: usize = 16;
 /// The pause after all lossy chunks were asked about.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -22,12 +21,12 @@ pub struct LossyChunks {
 }
 
 impl LossyChunks {
-    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+    pub fn tick(&mut self, budget: usize, registry: &CsRegistry, cx: &mut Context<'_>) {
         let state = cx.state;
-        if cx.now() < self.due || registry.is_old_copy() {
+        if cx.now() < self.due {
             return;
         }
-        for _ in 0..CHUNKS_AT_ONCE {
+        for _ in 0..budget {
             let Some(chunk) = state.chunks().losses().lossy_chunk_from(self.next) else {
                 return *self = LossyChunks { next: ChunkId(0), due: cx.now().after(PAUSE) };
             };

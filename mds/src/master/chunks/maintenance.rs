@@ -20,8 +20,6 @@ use std::time::Duration;
 use wire::mds_api::{ClientNote, HostMaintenance, MAX_MAINTENANCE_S, MaintenanceRequest, MdsReply};
 use wire::{ChunkId, CsId, MdsId, Status};
 
-/// Replicas checked in one tick: takes some ms.
-const CHECKED_PER_TICK: usize = 2000;
 const FRAGMENTS_PER_TICK: usize = 8192;
 /// Pause between attempts to hand the mastership over, during each of which nothing is committed, and between proposals
 /// of an expiry.
@@ -52,6 +50,7 @@ impl Evacuations {
     /// Returns the servers whose maintenance has begun or ended.
     pub fn tick(
         &mut self,
+        budget: usize,
         servers: Servers<'_>,
         repair: &mut Repair,
         sessions: &Sessions,
@@ -80,7 +79,7 @@ impl Evacuations {
                 return changes;
             }
         }
-        if servers.registry.in_grace(servers.now) {
+        if servers.phase().awaits_servers() {
             return changes;
         }
         for (cs, until_ms) in hosts.iter().flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms))) {
@@ -100,7 +99,7 @@ impl Evacuations {
             }
         }
         if let Some(server) = self.servers.iter_mut().find(|server| server.after.is_some())
-            && server.check_more(servers, repair, cx.pace)
+            && server.check_more(budget, servers, repair, cx.pace)
         {
             let note = ClientNote::Evacuated { cs: server.cs };
             state.leases().clients().iter().for_each(|client| sessions.tell(client.client, &note, cx));
@@ -209,11 +208,11 @@ impl Evacuation {
     }
 
     /// Passes over replicas that have left their sets or can't, up to the first that is about to. True at the end.
-    fn check_more(&mut self, servers: Servers<'_>, repair: &mut Repair, pace: Pace) -> bool {
+    fn check_more(&mut self, budget: usize, servers: Servers<'_>, repair: &mut Repair, pace: Pace) -> bool {
         let state = servers.state;
         let is_up = |cs| servers.fitness(cs).serves();
         let chunks = state.chunks().on_server(self.cs, self.after.expect("it is not finished"));
-        let chunks = state.chunks().within_budget(chunks, pace.scale(CHECKED_PER_TICK));
+        let chunks = state.chunks().within_budget(chunks, budget);
         for view in chunks.into_iter().filter_map(|chunk| state.chunk(chunk)) {
             if evacuation(&view, servers, &is_up).is_some() {
                 repair.look_at(view.chunk, state);

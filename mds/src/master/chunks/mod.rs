@@ -9,6 +9,7 @@ pub mod forks;
 pub mod inventory;
 pub mod lossy;
 pub mod maintenance;
+mod moving;
 pub mod new_chunks;
 pub mod placement;
 pub mod removal;

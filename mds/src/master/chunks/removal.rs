@@ -19,8 +19,6 @@ use wire::{ChunkId, CsId, Status};
 /// cluster one shard leads half of them.
 const DROPPED_AT_ONCE: usize = 1024;
 const FRAGMENTS_AT_ONCE: usize = 2048;
-/// Deletions of dropped servers that one entry forgets.
-const FORGOTTEN_AT_ONCE: usize = 16_384;
 
 /// What requests have done so far that need several ticks.
 #[derive(Default)]
@@ -101,7 +99,7 @@ impl Removals {
         if servers.state.applied() >= dropping.index {
             let step = dropping.next_replicas(cs, servers).or_else(|| dropping.next_fragments(cs, servers));
             // A recovery has to know that the server is lost before any of its chunks change.
-            let Some(step) = step.filter(|_| servers.state.recovery().is_none()) else { return false };
+            let Some(step) = step.filter(|_| servers.phase().knows_files()) else { return false };
             if known.is_none() {
                 // It gets no new replicas meanwhile, and is drained if the administrator goes away.
                 let drain = Command::internal(cx.wall_ms(), Internal::DrainCs { cs, draining: true });
@@ -188,11 +186,11 @@ pub fn drop_drained(cx: &mut Context<'_>) {
 }
 
 /// Forgets some of the deletions that dropped servers will never confirm.
-pub fn forget_deletions(cx: &mut Context<'_>) {
+pub fn forget_deletions(budget: usize, cx: &mut Context<'_>) {
     let state = cx.state;
     let mut dropped = state.cluster().cs_list().filter(|(_, record)| record.dropped).map(|(cs, _)| cs);
     if let Some(cs) = dropped.find(|cs| state.chunks().deletions().on_server(*cs).next().is_some()) {
-        let chunks = state.chunks().deletions().on_server(cs).take(FORGOTTEN_AT_ONCE).collect();
+        let chunks = state.chunks().deletions().on_server(cs).take(budget).collect();
         cx.propose_own(Internal::Deleted { cs, chunks });
     }
 }

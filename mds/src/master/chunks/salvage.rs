@@ -25,7 +25,7 @@ use wire::{ChunkId, CsId, FileId, Role, Sequence, Status};
 const SCAN_PER_PAGE: usize = 20_000;
 /// A page ends once its chunks have so many files together.
 const FILES_PER_PAGE: usize = 256;
-/// Abandoned chunks in one log entry or command.
+/// Abandoned chunks in one command.
 const CHUNKS_AT_ONCE: usize = 256;
 /// The most chunks in [`DamagedChunks`].
 const MAX_DAMAGED: usize = 100_000;
@@ -104,9 +104,9 @@ fn next_base(
 }
 
 fn check_ready(servers: Servers<'_>) -> Result<(), Refusal> {
-    let detail = if servers.registry.is_old_copy() {
+    let detail = if !servers.phase().may_change_chunks() {
         "the metadata is older than the data: see get-event"
-    } else if servers.state.recovery().is_some_and(|open| !open.is_serving) {
+    } else if !servers.phase().knows_chunks() {
         "the recovery has not found the chunks yet: see 'pstorage recovery'"
     } else {
         return Ok(());
@@ -288,7 +288,7 @@ pub fn fence(conn: ConnId, cs: CsId, registry: &CsRegistry, cx: &mut Context<'_>
 }
 
 /// Puts abandoned chunks into `/lost+found` when a server is back, and forgets them when none is left.
-pub fn reclaim(registry: &CsRegistry, cx: &mut Context<'_>) {
+pub fn reclaim(budget: usize, registry: &CsRegistry, cx: &mut Context<'_>) {
     let state = cx.state;
     let servers = registry.servers(cx);
     let is_dropped = |cs: &CsId| !state.cluster().is_member(*cs);
@@ -298,7 +298,7 @@ pub fn reclaim(registry: &CsRegistry, cx: &mut Context<'_>) {
             || abandoned.servers.iter().all(is_dropped))
         .then_some((chunk, back))
     });
-    let chunks: Vec<_> = due.take(CHUNKS_AT_ONCE).collect();
+    let chunks: Vec<_> = due.take(budget).collect();
     if !chunks.is_empty() {
         cx.propose_own(Internal::Salvage(Box::new(SalvageOp::Reclaim(chunks))));
     }

@@ -4,12 +4,9 @@
 //! that had work at the last tick get equal parts. A scan that begins gets what the others leave, and its part from the
 //! next tick on.
 
-use crate::server::Pace;
 use crate::state::State;
 use wire::ChunkId;
 
-/// In the weights of [`crate::state::Chunks::weight_of`].
-const WEIGHT_PER_TICK: usize = 2500;
 /// What a base adds to the weight of a chunk, in a scan that reads the base and what the files ask of it.
 pub const WEIGHT_OF_BASE: usize = 4;
 
@@ -32,8 +29,8 @@ pub struct ScanBudget {
 }
 
 impl ScanBudget {
-    pub fn begin_tick(&mut self, pace: Pace) {
-        let left = pace.scale(WEIGHT_PER_TICK);
+    /// `left`: in the weights of [`crate::state::Chunks::weight_of`].
+    pub fn begin_tick(&mut self, left: usize) {
         *self = ScanBudget { part: left / self.busy_scans.max(1), left, busy_scans: 0 };
     }
 
@@ -54,9 +51,10 @@ mod tests {
 
     #[test]
     fn scans_share_a_tick_equally_and_one_alone_has_all_of_it() {
+        let (all, much) = (2500, usize::MAX);
         let mut budget = ScanBudget::default();
         let mut tick = |wanted: [usize; 3]| {
-            budget.begin_tick(Pace::FULL);
+            budget.begin_tick(all);
             wanted.map(|wanted| {
                 budget.spend(|left| {
                     let taken = wanted.min(*left);
@@ -65,7 +63,6 @@ mod tests {
                 })
             })
         };
-        let (all, much) = (WEIGHT_PER_TICK, usize::MAX);
         assert_eq!(tick([0, 0, much]), [0, 0, all]);
         assert_eq!(tick([much, much, much]), [all, 1, 1]);
         assert_eq!(tick([much, much, much]), [all / 3; 3]);

@@ -256,7 +256,7 @@ pub fn reply_permits(
     // A primary would report the replicas that have not found this new master yet. The shard asks again.
     let lacks_address =
         |view: &ChunkView| view.in_sync().any(|cs| registry.addr_for(cs, view.chunk).is_none());
-    if registry.in_grace(cx.now()) && views.iter().any(lacks_address) {
+    if registry.phase(cx).awaits_servers() && views.iter().any(lacks_address) {
         return cx.refuse(requester, Status::Busy, "chunk servers are still registering".into());
     }
     let permit = |view: ChunkView| {

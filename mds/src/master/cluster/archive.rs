@@ -52,11 +52,12 @@ impl Archiving {
 
     pub fn tick(&mut self, pool: &Pool, registry: &CsRegistry, cx: &mut Context<'_>) {
         // A state that is an old copy must not replace the archive of a newer one. Its heads will stop this master.
-        if registry.is_old_copy() {
+        if !registry.phase(cx).may_change_chunks() {
             send(self.archiver.list(cx.now()), cx);
         } else {
+            let in_grace = registry.phase(cx).awaits_servers();
             let (source, io) = source(cx);
-            let commands = self.archiver.tick(pool.servers(), registry.in_grace(io.now()), source, io);
+            let commands = self.archiver.tick(pool.servers(), in_grace, source, io);
             send(commands, cx);
         }
         self.release(registry, cx);
@@ -73,7 +74,7 @@ impl Archiving {
         if let ArchiveReply::Failed { detail, .. } = &reply {
             tracing::warn!(cs = from.0.0, detail, "archive_not_stored");
         }
-        if !registry.is_old_copy() {
+        if registry.phase(cx).may_change_chunks() {
             let (source, io) = source(cx);
             let commands = self.archiver.on_reply(from, reply, pool.servers(), source, io);
             send(commands, cx);

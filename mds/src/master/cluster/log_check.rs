@@ -173,7 +173,7 @@ impl Master {
     fn end_search_if_due(&mut self, cx: &mut Context<'_>) {
         let check = &mut self.log_check;
         let Some(search) = check.search.as_mut().filter(|_| check.suspicion.is_none()) else { return };
-        let in_grace = self.registry.in_grace(cx.now());
+        let in_grace = self.registry.phase(cx).awaits_servers();
         if search.is_over(in_grace, cx.now()) || !archive::is_on(cx.state) {
             check.search = None;
             self.since = cx.now();

@@ -597,7 +597,7 @@ impl Master {
     }
 
     pub fn advance_freezes(&mut self, occasion: Occasion, cx: &mut Context<'_>) {
-        if !self.ready {
+        if !self.phase(cx).serves() {
             return;
         }
         if self.freezes.is_step_due(cx.state, cx.now()) {

@@ -29,8 +29,7 @@ pub struct KeptSnapshots {
 impl KeptSnapshots {
     pub fn tick(&mut self, sessions: &Sessions, cx: &mut Context<'_>) {
         let state = cx.state;
-        // An open recovery may still need them.
-        if state.recovery().is_some() || self.proposed > state.applied() {
+        if self.proposed > state.applied() {
             return;
         }
         let (mut room, earliest_ms) = (room_for_deletions(state), cx.earliest_ms());

@@ -29,7 +29,7 @@ pub struct QuotaExpiry {
 
 impl QuotaExpiry {
     pub fn step(&mut self, cx: &mut Context<'_>) {
-        if cx.state.applied() < self.awaited || cx.state.recovery().is_some() {
+        if cx.state.applied() < self.awaited {
             return;
         }
         let files = self.search(cx.state);

@@ -36,8 +36,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 const CHECK_AGAIN_S: u64 = 2;
 /// Owners that are looked at after an entry or at a tick.
 const CHECKS_AT_ONCE: usize = 64;
-/// A new master lists so many owners at each tick.
-const LISTED_PER_TICK: usize = 4096;
 /// A snapshot is late when it has been due for its period, or for this long.
 const LATE_AFTER_S: u64 = 600;
 
@@ -103,7 +101,8 @@ impl Schedules {
         self.changed.extend(owners);
     }
 
-    pub fn tick(&mut self, cx: &Context<'_>) {
+    /// A new master lists `budget` owners at each tick.
+    pub fn tick(&mut self, budget: usize, cx: &Context<'_>) {
         let now_s = cx.wall_ms() / 1000;
         // A clock that was set back makes the snapshots of an earlier period due.
         if std::mem::replace(&mut self.ticked_s, now_s) > now_s + CHECK_AGAIN_S {
@@ -111,7 +110,7 @@ impl Schedules {
         }
         let Some(first) = self.unlisted else { return };
         let mut owners = cx.state.namespace().properties().files_from(SNAPSHOT_SCHEDULE, first);
-        self.changed.extend(owners.by_ref().take(LISTED_PER_TICK));
+        self.changed.extend(owners.by_ref().take(budget));
         self.unlisted = owners.next();
     }
 
@@ -149,7 +148,7 @@ impl Master {
             }
         }
         // Files may still get their newest chunks back, and old snapshots may be all that is left of them.
-        if !self.ready || cx.state.recovery().is_some() || self.registry.is_old_copy() {
+        if !self.phase(cx).knows_files() {
             return;
         }
         // A new master has yet to compare its clock with those of the other hosts.

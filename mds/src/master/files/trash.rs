@@ -22,12 +22,12 @@ const FREED_WITHIN: Duration = Duration::from_secs(12);
 const CHECKS_PER_STEP: usize = 4096;
 const PARTS_PER_STEP: u64 = 200;
 
-/// Deletes some of the entries whose time is over. An open recovery may still need them.
-pub fn expire(cx: &mut Context<'_>) {
+/// Deletes some of the entries whose time is over.
+pub fn expire(budget: usize, cx: &mut Context<'_>) {
     let (trash, early_ms) =
         (cx.state.namespace().trash(), if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 });
     let (mut files, mut bytes) = (Vec::new(), 0u64);
-    for (file, removed_ms, expires_ms) in trash.due_at(cx.earliest_ms() + early_ms).take(CHECKS_PER_STEP) {
+    for (file, removed_ms, expires_ms) in trash.due_at(cx.earliest_ms() + early_ms).take(budget) {
         if files.len() == MAX_TRASH_BATCH || bytes >= EXPIRED_BYTES {
             break;
         }
@@ -37,7 +37,7 @@ pub fn expire(cx: &mut Context<'_>) {
             files.push(file);
         }
     }
-    if !files.is_empty() && cx.state.recovery().is_none() {
+    if !files.is_empty() {
         propose(TrashOp::Purge(files), cx);
     }
 }

@@ -16,8 +16,6 @@ use wire::{ClientId, FileId, ROOT};
 /// The walk of each hour visits at least so many names at each tick, and more if it would take longer than so many ticks.
 const NAMES_PER_TICK: u64 = 4;
 const TICKS_PER_WALK: u64 = 18_000;
-/// New files that are looked at in a tick.
-const NEW_PER_TICK: usize = 256;
 /// An hour stays open so much longer, so that the last report about a deleted volume still finds its path.
 const CLOSE_AFTER_MS: u64 = 120_000;
 /// Hours that one entry expires.
@@ -54,12 +52,9 @@ pub struct Selection {
 }
 
 impl UsageWatch {
-    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if cx.state.recovery().is_some() {
-            return;
-        }
-        self.record_volumes(cx);
-        self.follow_renames(cx);
+    pub fn tick(&mut self, budget: usize, registry: &CsRegistry, cx: &mut Context<'_>) {
+        self.record_volumes(budget, cx);
+        self.follow_renames(budget, cx);
         // A new master has yet to compare its clock with those of the other hosts.
         if !cx.clocks.is_compared(registry.age(cx.now())) {
             return;
@@ -87,10 +82,10 @@ impl UsageWatch {
     }
 
     /// Gives the records of volumes that have moved their new paths, by which tenants are billed.
-    fn follow_renames(&mut self, cx: &mut Context<'_>) {
+    fn follow_renames(&mut self, budget: usize, cx: &mut Context<'_>) {
         let (state, namespace) = (cx.state, cx.state.namespace());
         let mut visited = Vec::new();
-        while visited.len() < NEW_PER_TICK
+        while visited.len() < budget
             && let Some((top, after)) =
                 self.moved_walk.take().or_else(|| Some((self.moved.pop_first()?, String::new())))
         {
@@ -98,8 +93,8 @@ impl UsageWatch {
             if namespace.is_directory(top) {
                 let mut walk = NameWalk::new(state, top, &after);
                 let before = visited.len();
-                visited.extend(walk.by_ref().take(NEW_PER_TICK));
-                self.moved_walk = (visited.len() - before == NEW_PER_TICK).then(|| (top, walk.path()));
+                visited.extend(walk.by_ref().take(budget));
+                self.moved_walk = (visited.len() - before == budget).then(|| (top, walk.path()));
             }
         }
         visited.retain(|file| {
@@ -111,7 +106,7 @@ impl UsageWatch {
         }
     }
 
-    fn record_volumes(&mut self, cx: &mut Context<'_>) {
+    fn record_volumes(&mut self, budget: usize, cx: &mut Context<'_>) {
         let (state, namespace) = (cx.state, cx.state.namespace());
         let hour = state.usages().hour_at(cx.wall_ms());
         if self.walk.is_none() && std::mem::replace(&mut self.walked, hour) != hour {
@@ -124,7 +119,7 @@ impl UsageWatch {
                     && is_volume(&name(), attr.size_bytes, |xattr| namespace.has_xattr(file, xattr))
             })
         };
-        let changed = std::iter::from_fn(|| self.changed.pop_first()).take(NEW_PER_TICK);
+        let changed = std::iter::from_fn(|| self.changed.pop_first()).take(budget);
         let mut due: Vec<FileId> =
             changed.filter(|file| lacks_record(*file, &|| namespace.name_of(*file))).collect();
         if let Some(after) = self.walk.take() {

@@ -32,7 +32,7 @@ impl Master {
         let now = cx.now();
         // In the grace time all servers register: the scan after it is enough.
         let is_back =
-            change == Session && !self.registry.in_grace(now) && self.registry.away(cs, now).is_none();
+            change == Session && self.phase(cx).knows_servers() && self.registry.away(cs, now).is_none();
         // The pool notices sessions and maintenance by itself.
         if matches!(change, Shown(..) | Excluded(_) | Readmitted) {
             self.topology.invalidate();

@@ -154,7 +154,7 @@ impl Fitness<'_> {
             // An earlier master has found it offline, and replaced its replicas.
             Inactive if self.servers.state.chunks().replica_count(self.cs) == 0 => Availability::Gone,
             Inactive => Availability::Closed,
-            Active if self.is_excluded() || self.registry().is_old_copy() => Availability::Closed,
+            Active if self.is_excluded() || !self.servers.phase().may_change_chunks() => Availability::Closed,
             Active if !self.may_catch_up() => Availability::Avoided,
             Active => Availability::Open,
         }
@@ -175,7 +175,7 @@ impl Fitness<'_> {
 
     /// Whether the server's failure domain counts as up because of it. A new master waits for those that it has not heard.
     pub(super) fn keeps_domain_up(self) -> bool {
-        let is_there = self.registry().in_grace(self.servers.now) || self.serves() && self.answers_master();
+        let is_there = self.servers.phase().awaits_servers() || self.serves() && self.answers_master();
         is_there && !self.is_excluded() && !self.in_maintenance()
     }
 

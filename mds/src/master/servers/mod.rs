@@ -17,6 +17,7 @@ pub mod topology;
 pub use fitness::Fitness;
 
 use super::chunks::placement::{Availability, CsView, Pool};
+use super::phase::Phase;
 use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{CsRecord, Liveness, Site, State, config};
 use registry::CsRegistry;
@@ -75,6 +76,10 @@ impl<'a> Servers<'a> {
         Servers { state, registry, now, offline_after }
     }
 
+    pub fn phase(&self) -> Phase {
+        self.registry.phase_at(self.state, self.now)
+    }
+
     /// The servers with room that only a chunk below its minimum may use.
     pub fn last_resorts<'p>(&self, pool: &'p Pool) -> Vec<&'p CsView> {
         let restricted = pool.restricted().filter(|cs| self.fitness(*cs).is_last_resort());
@@ -125,7 +130,7 @@ impl<'a> Servers<'a> {
                 Liveness::Offline => offline += 1,
             }
         }
-        let status = if active + inactive + offline == 0 || self.registry.in_grace(self.now) && inactive > 0 {
+        let status = if active + inactive + offline == 0 || self.phase().awaits_servers() && inactive > 0 {
             "unknown"
         } else if offline > 0 && self.is_rebuild_paused(&|_| false) {
             "failure"

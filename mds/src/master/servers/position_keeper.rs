@@ -40,7 +40,7 @@ impl PositionKeeper {
     pub fn tick(&mut self, servers: Servers<'_>, cx: &mut Context<'_>) {
         let version = servers.registry.version();
         let is_due = servers.now >= self.look_at || version != self.version;
-        if !is_due || servers.state.applied() < self.index || servers.registry.in_grace(servers.now) {
+        if !is_due || servers.state.applied() < self.index {
             return;
         }
         self.look_at = servers.now.after(PAUSE);

@@ -12,6 +12,7 @@ use super::changes::Change;
 use super::exclusion::Exclusions;
 use crate::master::chunks::placement::CsView;
 
+use crate::master::phase::{Phase, Trust};
 use crate::server::Context;
 use crate::state::{ChunkView, CsRecord, Liveness, State};
 use shards::service::OLD_COPY;
@@ -168,9 +169,19 @@ impl CsRegistry {
         self.ahead.insert(cs)
     }
 
-    /// Whether the state is known to be an old copy. If so, no chunks are allocated, moved or deleted.
-    pub fn is_old_copy(&self) -> bool {
-        !self.ahead.is_empty()
+    /// The phase of a master that serves.
+    pub fn phase(&self, cx: &Context<'_>) -> Phase {
+        self.phase_at(cx.state, cx.now())
+    }
+
+    pub(super) fn phase_at(&self, state: &crate::state::State, now: Timestamp) -> Phase {
+        let trust = match state.recovery() {
+            _ if !self.ahead.is_empty() => Trust::OldCopy,
+            Some(open) if open.is_serving => Trust::Recovering,
+            Some(_) => Trust::Surveying,
+            None => Trust::Current,
+        };
+        Phase::new(trust, self.in_grace(now))
     }
 
     pub fn dropped(&mut self, cs: CsId, now: Timestamp) {
@@ -194,7 +205,7 @@ impl CsRegistry {
     }
 
     /// Whether chunk servers may not have found this new master yet.
-    pub fn in_grace(&self, now: Timestamp) -> bool {
+    fn in_grace(&self, now: Timestamp) -> bool {
         self.age(now) < self.grace
     }
 

@@ -10,7 +10,6 @@ use wire::cs_api::CsCommand;
 use wire::{CsId, ShardIndex};
 
 const ASK_EVERY: Duration = Duration::from_secs(2);
-const SHARDS_PER_TICK: usize = 128;
 /// A count lasts for two rounds of the slowest dashboard, which asks once a minute.
 const OUTDATED_AFTER: Duration = Duration::from_secs(150);
 
@@ -47,9 +46,9 @@ impl ReplicaWrites {
         rates.into_iter().collect()
     }
 
-    pub fn tick(&mut self, cx: &mut Context<'_>) {
+    pub fn tick(&mut self, budget: usize, cx: &mut Context<'_>) {
         let command = CsCommand::ReportReplicaWrites;
-        for conn in self.to_ask.drain(self.to_ask.len().saturating_sub(SHARDS_PER_TICK)..) {
+        for conn in self.to_ask.drain(self.to_ask.len().saturating_sub(budget)..) {
             if cx.net.addr_of(conn).is_some() {
                 cx.command_cs(conn, &command);
             }

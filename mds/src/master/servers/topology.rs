@@ -1,7 +1,7 @@
 //! Keeps the master's [`Pool`] up to date without reading all servers at each tick.
 //!
 //! Invariant: the pool shows at once which servers are up, slow, leaving or in maintenance. Only space and load are late,
-//! by one tick for each [`REFRESHED_PER_TICK`] servers.
+//! by one tick for each budget of servers.
 
 use super::Servers;
 use super::registry::CsRegistry;
@@ -11,8 +11,6 @@ use shards::Timestamp;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use wire::CsId;
-
-const REFRESHED_PER_TICK: usize = 64;
 
 #[derive(Default)]
 pub struct Topology {
@@ -40,12 +38,12 @@ impl Topology {
         self.read_at = None;
     }
 
-    pub fn tick(&mut self, servers: Servers<'_>) {
+    pub fn tick(&mut self, budget: usize, servers: Servers<'_>) {
         let last = std::mem::replace(&mut self.caught_up_at, servers.now);
         let all = self.pool.servers();
         let later = all.range((Bound::Excluded(self.refreshed), Bound::Unbounded));
         let due: Vec<CsId> =
-            later.chain(all.range(..=self.refreshed)).take(REFRESHED_PER_TICK).map(|(cs, _)| *cs).collect();
+            later.chain(all.range(..=self.refreshed)).take(budget).map(|(cs, _)| *cs).collect();
         self.refreshed = due.last().copied().unwrap_or_default();
         for (view, availability) in servers.entries(due.into_iter()) {
             self.pool.update(view, availability);
@@ -53,7 +51,7 @@ impl Topology {
         self.catch_up(servers);
         // Registrations don't count as changes in the grace time, when all servers come. The last of them may
         // have come after its last tick.
-        if servers.registry.in_grace(last) {
+        if servers.registry.phase_at(servers.state, last).awaits_servers() {
             self.invalidate();
         }
     }
@@ -93,7 +91,7 @@ impl Topology {
     /// For the simulator: the invariant holds, unless the pool knows that it has to catch up.
     pub fn is_right(&self, state: &State, registry: &CsRegistry) -> bool {
         let servers = Servers::new(state, registry, self.caught_up_at);
-        let is_due = self.read_at != Some(cluster_info(servers)) || registry.in_grace(servers.now);
+        let is_due = self.read_at != Some(cluster_info(servers)) || servers.phase().awaits_servers();
         is_due || self.pool.agrees_with(&servers.pool())
     }
 

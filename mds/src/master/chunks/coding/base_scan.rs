@@ -97,7 +97,6 @@ fn weight_of(base: ChunkId, state: &State) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::Pace;
     use crate::state::tests::state_with_bases;
     use std::collections::BTreeSet;
 
@@ -113,7 +112,7 @@ mod tests {
         let mut read_after = |ticks, down: &[CsId]| {
             scan.end_pause();
             for _ in 0..ticks {
-                budget.begin_tick(Pace::FULL);
+                budget.begin_tick(2500);
                 read.extend(scan.next(|| down.to_vec(), &mut budget, &state, Timestamp(1)));
             }
             let holders = |base: &ChunkId| state.chunks().coded().base(*base).unwrap().holders();

@@ -917,7 +917,7 @@ fn has_lost_blocks(chunk: ChunkId, state: &State) -> bool {
 fn is_healthy(view: &ChunkView, world: &World<'_>) -> bool {
     !view.lacks_minimum()
         && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves())
-        && world.servers.state.recovery().is_none()
+        && world.servers.phase().knows_files()
 }
 
 fn is_readable(record: &BaseRecord, servers: Servers<'_>) -> bool {
@@ -936,7 +936,7 @@ fn is_lost(base: ChunkId, world: &World<'_>) -> bool {
 fn is_check_due(chunk: ChunkId, old: ChunkId, new: ChunkId, world: &World<'_>, jobs: &Jobs) -> bool {
     let (servers, coded) = (world.servers, world.servers.state.chunks().coded());
     let may_run = coded.base(new).is_some_and(|record| world.is_whole(record));
-    !servers.registry.in_grace(servers.now)
+    !servers.phase().awaits_servers()
         && coded.base(old).is_some_and(|record| !is_readable(record, servers))
         && (!may_run || jobs.failures(chunk).is_multiple_of(2))
 }

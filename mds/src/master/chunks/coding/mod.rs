@@ -230,7 +230,7 @@ impl Coding {
 fn locate(requester: Requester, base: Option<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
     let placed = base.and_then(|base| placed(base, cx.state, registry));
     let lacks_address = placed.iter().flat_map(|placed| &placed.places).any(|place| place.addr.port() == 0);
-    match lacks_address && registry.in_grace(cx.now()) {
+    match lacks_address && registry.phase(cx).awaits_servers() {
         // The shard keeps the places that it has.
         true => cx.reply_cs(requester, &CsReply::Done),
         false => cx.reply_cs(requester, &CsReply::Base(placed.map(Box::new))),

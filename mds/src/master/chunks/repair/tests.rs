@@ -323,7 +323,7 @@ impl Bench {
         self.assign_positions();
         let scheduler = &mut Scheduler::new(self.limits);
         let mut budget = std::mem::take(&mut self.scan_budget);
-        budget.begin_tick(crate::server::Pace::FULL);
+        budget.begin_tick(2500);
         let actions =
             self.with_world(|repair, world, random| repair.step(world, scheduler, &mut budget, random));
         self.scan_budget = budget;

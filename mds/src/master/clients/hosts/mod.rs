@@ -36,7 +36,7 @@ impl Master {
         let reply = match &*request {
             // A new master does not know yet which servers are up, and where.
             HostRequest::MayStop { .. } | HostRequest::Services { .. }
-                if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) =>
+                if self.registry.phase(cx).awaits_servers() && !deadline.is_over(cx.now()) =>
             {
                 return self.await_servers(requester, MdsRequest::Hosts(request), deadline, cx);
             }

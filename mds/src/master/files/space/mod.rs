@@ -42,11 +42,12 @@ impl SpaceWatch {
         self.sums.note_counted(self.exchange.answer_stored(registry, cx));
     }
 
-    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if cx.state.recovery().is_none() && !registry.is_old_copy() {
-            let wanted = self.sums.tick(cx);
-            self.exchange.want(wanted, registry, cx);
-        }
+    pub fn sum(&mut self, budget: usize, registry: &CsRegistry, cx: &mut Context<'_>) {
+        let wanted = self.sums.tick(budget, cx);
+        self.exchange.want(wanted, registry, cx);
+    }
+
+    pub fn store(&mut self, cx: &mut Context<'_>) {
         self.exchange.store(cx);
     }
 

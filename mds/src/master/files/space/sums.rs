@@ -13,8 +13,6 @@ use std::time::Duration;
 use wire::{ChunkId, FileId};
 
 const SPAN: u32 = 8;
-/// Files and chunks that are looked at in a tick: at most about 20 ms.
-const WORK_PER_TICK: usize = 12_000;
 /// So many inodes that need no sum take as long as one chunk.
 const INODES_PER_WORK: usize = 32;
 /// A changed file waits for further changes: longer when many do, so that the log gets some hundred sums a second.
@@ -121,9 +119,8 @@ impl Sums {
     }
 
     /// Returns the chunks whose counts are missing or outdated.
-    pub fn tick(&mut self, cx: &mut Context<'_>) -> Vec<ChunkId> {
+    pub fn tick(&mut self, mut budget: usize, cx: &mut Context<'_>) -> Vec<ChunkId> {
         let (state, now) = (cx.state, cx.now());
-        let mut budget = cx.pace.scale(WORK_PER_TICK);
         self.mark_counted(budget / 2, state, now);
         while let Some(file) = pop_due(&mut self.retries, now) {
             let spans = self.incomplete.remove(&file).unwrap_or_default();

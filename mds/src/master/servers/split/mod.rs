@@ -235,7 +235,7 @@ impl SplitWatch {
         match [site, site.other()].map(|site| is_heard(site, sites, servers)) {
             [true, true] if self.failed_rounds == 0 => SiteState::Up,
             [true, true] => SiteState::Undecided,
-            _ if servers.registry.in_grace(servers.now) => SiteState::Undecided,
+            _ if servers.phase().awaits_servers() => SiteState::Undecided,
             [false, _] => SiteState::Lost,
             [true, false] if favoured_site(servers.state) == Some(site.other()) => SiteState::Behind,
             [true, false] => SiteState::Won,
