@@ -151,7 +151,7 @@ impl Complaints<'_> {
             leave_outdated(&cx.state.chunk(report.chunk)?, report.epoch, primary, outdated)
         };
         let changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
-        if let Some(first) = changes.first().filter(|_| self.phase(cx).may_change_chunks()) {
+        if let Some(first) = changes.first().filter(|_| self.registry.phase(cx).may_change_chunks()) {
             let more =
                 if changes.len() > 1 { format!(" and {} more", changes.len() - 1) } else { String::new() };
             let message = format!(

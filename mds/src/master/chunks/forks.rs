@@ -148,7 +148,7 @@ pub fn send_repair(
 /// if the set can spare it. In the grace time it may be on its way back, also if this master has closed its session.
 fn leave_out_who_is_gone(view: &ChunkView, awaited: &[CsId], registry: &CsRegistry, cx: &mut Context<'_>) {
     let servers = registry.servers(cx);
-    if registry.in_grace(servers.now) {
+    if servers.phase().awaits_servers() {
         return;
     }
     let is_dead = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
