@@ -85,6 +85,8 @@ pub(super) struct Primary {
     largest_lease: LeaseId,
     /// A complaint about a member awaits its answer.
     is_suspecting: bool,
+    /// When a replica in sync last had no space for data that the others hold.
+    member_full_at: Option<Timestamp>,
     /// The chunk is in `Agenda::watermarks`.
     owes_watermark: bool,
     /// Requests that have not started, in the order of arrival.
@@ -110,6 +112,7 @@ impl Primary {
             joined: Vec::new(),
             largest_lease: LeaseId(0),
             is_suspecting: false,
+            member_full_at: None,
             owes_watermark: false,
             queue: requests.into(),
             phase: Phase::Idle,
@@ -269,8 +272,12 @@ impl Primary {
         }
         for _ in 0..overdue {
             let request = self.queue.pop_front().expect("it was counted");
-            cx.traces.note(&request.head, Status::Busy, request.since, None, cx.io);
-            request.answer(cx.out, Status::Busy);
+            // The set can't do without the full replica, or it would have changed. The master knows whether space will come.
+            let lacks_space = matches!(request.body, Body::Write { .. })
+                && self.member_full_at.is_some_and(|at| now.since(at) < QUEUE_TIMEOUT);
+            let status = if lacks_space { Status::NoSpace } else { Status::Busy };
+            cx.traces.note(&request.head, status, request.since, None, cx.io);
+            request.answer(cx.out, status);
         }
         if self.is_held_up() && self.down_secondary(cx).is_none() {
             self.activate(cx);
@@ -854,7 +861,12 @@ impl Primary {
                 self.try_to_finish(cx, sequence);
             }
             // Also if it has no space for data that the others hold: the set must do without it for now.
-            status => self.lost_member(cx, from, status.text()),
+            status => {
+                if status == Status::NoSpace && !self.backfill.has_learner(from) {
+                    self.member_full_at = Some(cx.io.now());
+                }
+                self.lost_member(cx, from, status.text())
+            }
         }
     }
 

@@ -31,6 +31,8 @@ pub enum Mutant {
     LeadFlaps,
     /// While a room is down, the other one gets more replicas than `per-domain` allows.
     FillSurvivingRoom,
+    /// While a room is down, replicas that share a host in the other one stay there.
+    IncompleteSetStays,
     /// A failure domain gets as many fragments as `per-domain` allows, even if the base can't lose that many.
     FragmentsBeyondParity,
     /// A client reads from the other room as readily as from its own.

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 use std::time::Duration;
 use wire::mds_api::MdsRequest;
-use wire::{CsId, FeatureLevel, FileId, ROOT};
+use wire::{CsId, FeatureLevel, FileId, ROOT, Status};
 
 const MINIMUM: usize = 2;
 /// In one of so many plans with enough racks, these are the failure domains from the start.
@@ -20,7 +20,7 @@ const RACK_RUNS: u64 = 4;
 
 pub(super) struct Domains {
     /// The host of each chunk server. Without it, each has its own.
-    hosts: Vec<usize>,
+    pub hosts: Vec<usize>,
     /// Of the servers that differ from the others.
     capacities: BTreeMap<usize, u64>,
     uses_racks: bool,
@@ -100,11 +100,11 @@ impl Cluster {
         (0..self.cs.len()).filter(|n| self.domains.host_of(*n) == host).map(Place::Cs).collect()
     }
 
-    fn switch_off(&mut self, host: usize) {
+    pub(super) fn switch_off(&mut self, host: usize) {
         self.servers_on(host).into_iter().for_each(|server| _ = self.crash(server, CrashKind::Power));
     }
 
-    fn switch_on(&mut self, host: usize) {
+    pub(super) fn switch_on(&mut self, host: usize) {
         self.servers_on(host).into_iter().for_each(|server| self.start(server));
     }
 }
@@ -137,7 +137,7 @@ pub fn small_hosts_fill_up(seed: u64) -> Result<(), String> {
     let hosts = if seed % 3 == 0 { &[0, 0, 0, 1][..] } else { &[0, 0, 0, 1, 2] };
     let cluster = &mut cluster_on(seed, hosts, 16, FeatureLevel::NEWEST)?;
     cluster.check_domains(Domains::host_of);
-    // With too small a margin, a server may also refuse a write that the large host has stored, and that write waits.
+    // With too small a margin, a server may also refuse a write that the large host has stored.
     let overflows = seed % 4 >= 2;
     if overflows {
         cluster.configure("mds.alloc.fill_margin", 5)?;
@@ -150,7 +150,7 @@ pub fn small_hosts_fill_up(seed: u64) -> Result<(), String> {
     }
     match image.grow(cluster, 30) {
         Err(why) if why.contains("too few failure domains") => {}
-        Err(why) if overflows && why.contains("could not be used") => return Ok(()),
+        Err(why) if overflows && why.contains(Status::NoSpace.text()) => return Ok(()),
         Err(why) => return Err(why),
         Ok(()) => return Err("the small hosts hold more than fits".into()),
     }

@@ -47,6 +47,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (WriteToShared, Quick, Usual, 4),
     (KeepSharedUnits, Quick, Usual, 4),
     (FillSurvivingRoom, Quick, Scenario(super::rooms::room_is_not_filled), 1),
+    (IncompleteSetStays, Quick, Scenario(super::rooms::last_room_is_repaired), 1),
     (FragmentsBeyondParity, Quick, Scenario(super::small_clusters::racks_hold_two_fragments), 1),
     (ReadAcrossRooms, Quick, Scenario(super::rooms::guest_stays_in_its_room), 1),
     (LeadIgnoresRoom, Quick, Scenario(super::rooms::guest_stays_in_its_room), 1),

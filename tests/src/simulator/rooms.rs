@@ -2,6 +2,7 @@
 
 use super::Options;
 use super::cluster::Cluster;
+use super::full_cluster::{QUIET, require, restart_master};
 use super::lanes::LanedClient;
 use super::placement::create;
 use super::plan::{DiskKind, NetKind, Place, Plan};
@@ -9,6 +10,7 @@ use client::{Call, WriteHow};
 use engine::CsShard;
 use shards::Buf;
 use shards::sim::{CrashKind, HostId, Weather};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
@@ -32,12 +34,17 @@ struct Guest {
 impl Guest {
     /// It has written its chunks in this room.
     fn new(seed: u64, room: usize) -> Result<Guest, String> {
+        Guest::on_hosts(seed, room, &Vec::from_iter(0..SERVERS))
+    }
+
+    /// `hosts`: that of each server.
+    fn on_hosts(seed: u64, room: usize, hosts: &[usize]) -> Result<Guest, String> {
         let options = Options::default();
         let mut shape = Plan::of_seed(1, options.chaos).shape;
-        (shape.mds, shape.cs, shape.shards, shape.bad_disk, shape.drift_ppm) = (3, SERVERS, 1, None, 0);
+        (shape.mds, shape.cs, shape.shards, shape.bad_disk, shape.drift_ppm) = (3, hosts.len(), 1, None, 0);
         (shape.disks, shape.net, shape.lanes) = (DiskKind::Ssd, NetKind::Fast, Some(2));
         let mut cluster = Cluster::new(seed, &shape, &options);
-        cluster.rooms = 2;
+        (cluster.rooms, cluster.domains.hosts) = (2, hosts.to_vec());
         cluster.set_up_servers()?;
         cluster.configure("mds.lease.timeout", 10_000)?;
         for (name, value) in [("replicas", "4:2"), ("failure-domain", "room"), ("per-domain", "2")] {
@@ -127,6 +134,15 @@ impl Guest {
         Ok(())
     }
 
+    /// The chunks that are in sync on one host only.
+    fn on_one_host(&mut self) -> Result<usize, String> {
+        let maps = self.maps()?;
+        let hosts = |map: &ChunkMap| {
+            BTreeSet::from_iter(map.grant.in_sync().map(|r| self.cluster.domains.host_of(self.server(r.cs))))
+        };
+        Ok(maps.iter().filter(|map| hosts(map).len() == 1).count())
+    }
+
     /// Reads all chunks so many times. At most `most` reads go to the other room, or are sent twice.
     fn expect_reads(&mut self, rounds: usize, most: u64) -> Result<(), String> {
         let rooms = [self.room, 1 - self.room];
@@ -201,6 +217,38 @@ pub fn room_is_not_filled(seed: u64) -> Result<(), String> {
     guest.cluster.run_for(3 * SECOND)?;
     guest.expect_in_sync([2, 0])?;
     lost().for_each(|server| guest.cluster.start(server));
+    let is_whole = |stat: &wire::mds_api::ClusterStat| {
+        stat.chunks.healthy == 2 * CHUNKS as u64 && stat.chunks.overcommitted == 0
+    };
+    guest.cluster.until("both rooms to have all chunks", 60 * SECOND, is_whole)?;
+    guest.expect_in_sync([2, 2])?;
+    guest.read_all()
+}
+
+/// While a room is down, one of the two hosts of the other one restarts. The chunks get both hosts back and come to rest,
+/// and in the end they have both rooms again.
+pub fn last_room_is_repaired(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::on_hosts(seed, 0, &[0, 2, 0, 2, 1, 3, 1, 3])?;
+    // A pause of rebuilds must not keep chunks on one host either.
+    guest.cluster.configure("mds.wd.max_offline_cs_hosts", if seed % 4 < 2 { 9 } else { 1 })?;
+    (2..4).for_each(|host| guest.cluster.switch_off(host));
+    guest.cluster.run_for(12 * SECOND)?;
+    guest.grow()?;
+    guest.cluster.switch_off(seed as usize % 2);
+    (0..2 * CHUNKS).try_for_each(|index| guest.write(index))?;
+    require(guest.on_one_host()? == 2 * CHUNKS, "writes have gone on without a second replica")?;
+    guest.cluster.switch_on(seed as usize % 2);
+    if seed % 3 == 0 {
+        restart_master(&mut guest.cluster);
+    }
+    guest.cluster.run_for(QUIET)?;
+    require(guest.on_one_host()? == 0, "chunks stay on one host of the last room")?;
+    guest.expect_in_sync([2, 0])?;
+    let epochs = |maps: Vec<ChunkMap>| Vec::from_iter(maps.iter().map(|map| map.epoch));
+    let before = epochs(guest.maps()?);
+    guest.cluster.run_for(QUIET)?;
+    require(epochs(guest.maps()?) == before, "replica sets of the last room keep changing")?;
+    (2..4).for_each(|host| guest.cluster.switch_on(host));
     let is_whole = |stat: &wire::mds_api::ClusterStat| {
         stat.chunks.healthy == 2 * CHUNKS as u64 && stat.chunks.overcommitted == 0
     };

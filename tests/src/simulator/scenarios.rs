@@ -144,6 +144,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("guest-stays-in-its-room", super::rooms::guest_stays_in_its_room),
     ("racks-hold-two-fragments", super::small_clusters::racks_hold_two_fragments),
     ("room-is-not-filled", super::rooms::room_is_not_filled),
+    ("last-room-is-repaired", super::rooms::last_room_is_repaired),
     ("all-stall-alike", super::progress::all_stall_alike),
     ("host-is-cut-from-master", super::host_links::host_is_cut_from_master),
     ("hosts-are-cut-from-each-other", super::host_links::hosts_are_cut_from_each_other),

@@ -104,6 +104,61 @@ fn a_cluster_that_is_made_by_hand_gains_replicas_as_hosts_join() {
 }
 
 #[test]
+fn the_last_room_spreads_its_replicas_again_after_a_restart() {
+    let b = Bare::new("last-room").start();
+    // Two disks on the first host of east, one on its second, and one on each host of west.
+    let hosts = [1, 1, 2, 3, 4];
+    let dir = |cs: u64| b.dir.path(&format!("cs{cs}"));
+    let start = |cs: u64| {
+        let etc = b.dir.path("etc");
+        std::fs::write(b.dir.path("etc/host_id"), format!("{:032x}\n", hosts[cs as usize - 1])).unwrap();
+        if !std::path::Path::new(&dir(cs)).exists() {
+            let sizes = ["--shards", "1", "--capacity", "256M", "--journal-size", "4M"];
+            let location = if cs <= 3 { "east.1.1" } else { "west.1.1" };
+            b.admin(&[&["make-cs", "-r", &dir(cs), "--location", location][..], &sizes].concat()).ok();
+        }
+        let server = Running::start("pstorage-csd", &["-r", &dir(cs), "--etc", &etc]);
+        wait_until("the server to be active", LONG, || {
+            let stat: serde_json::Value = serde_json::from_str(b.admin(&["--json", "stat"]).ok()).unwrap();
+            stat["cs"].as_array().unwrap().iter().any(|info| info["cs"] == cs && info["status"] == "active")
+        });
+        (cs, server)
+    };
+    // Waits until each chunk is in sync on exactly these hosts.
+    let wait_for_hosts = |wanted: &[u64]| {
+        wait_until(&format!("replicas on the hosts {wanted:?}"), LONG, || {
+            let story = b.admin(&["--json", "explain", "/image"]);
+            let story: serde_json::Value = serde_json::from_str(story.ok()).unwrap();
+            story["chunks"].as_array().unwrap().iter().all(|chunk| {
+                let in_sync = chunk["replicas"].as_array().unwrap().iter().filter(|r| r["role"] == "insync");
+                let mut found: Vec<u64> =
+                    in_sync.map(|r| hosts[r["cs"].as_u64().unwrap() as usize - 1]).collect();
+                found.sort_unstable();
+                found == wanted
+            })
+        })
+    };
+    let mut servers: BTreeMap<u64, Running> = (1..=5).map(start).collect();
+    b.admin(&["set-attr", "/", "replicas=4:2", "failure-domain=room", "per-domain=2", "chunk-size=1M"]).ok();
+    b.admin(&["set-config", "mds.wd.offline_tout=2000"]).ok();
+    let (image, copy, data) = (b.dir.path("image"), b.dir.path("copy"), pattern(7, 4 << 8));
+    std::fs::write(&image, &data).unwrap();
+    b.admin(&["volume", "import", &image, "/image"]).ok();
+    wait_for_hosts(&[1, 2, 3, 4]);
+
+    servers.retain(|cs, _| *cs <= 3);
+    wait_for_hosts(&[1, 2]);
+    servers.remove(&3);
+    wait_for_hosts(&[1, 1]);
+    servers.extend([start(3)]);
+    wait_for_hosts(&[1, 2]);
+    servers.extend([4, 5].map(start));
+    wait_for_hosts(&[1, 2, 3, 4]);
+    b.admin(&["volume", "export", "/image", &copy]).ok();
+    assert!(std::fs::read(&copy).unwrap() == data);
+}
+
+#[test]
 fn tiers_and_bad_locations_are_checked() {
     let c = Cluster::new("tiers");
     c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "512M", "--replicas", "1:1"]);

@@ -65,16 +65,17 @@ pub struct Deviation {
     pub leaving: usize,
     /// Replicas on servers of another tier.
     pub other_tier: usize,
-    /// With `per-domain`: replicas beyond the first one on each host, and those that [`is_crowded`] finds. That is allowed, and
-    /// repaired if there is another place.
+    /// With `per-domain`, or domains wider than a host: replicas beyond the first one on each host, and those that
+    /// [`is_crowded`] finds. That is repaired if there is another place.
     pub stacked: usize,
 }
 
 impl Deviation {
     pub fn of(set: &[&CsView], policy: &Policy) -> Deviation {
         let repeats = |at: usize| is_domain_full(set[at], &set[..at], policy);
+        let counts_hosts = policy.is_capped() || policy.domain > FailureDomain::Host;
         let is_stacked =
-            |at: usize| policy.is_capped() && set[..at].iter().any(|other| other.host_id == set[at].host_id);
+            |at: usize| counts_hosts && set[..at].iter().any(|other| other.host_id == set[at].host_id);
         Deviation {
             shared: (0..set.len()).filter(|&at| repeats(at)).count(),
             leaving: set.iter().filter(|v| v.leaving).count(),
@@ -106,7 +107,7 @@ pub fn domain_of(view: &CsView, domain: FailureDomain) -> (CsId, &[u8]) {
     queries::domain_of(view.cs, &view.host_id, &view.location, domain)
 }
 
-fn are_together(a: &CsView, b: &CsView, domain: FailureDomain) -> bool {
+pub fn are_together(a: &CsView, b: &CsView, domain: FailureDomain) -> bool {
     domain_of(a, domain) == domain_of(b, domain)
 }
 

@@ -21,6 +21,7 @@ mod convergence;
 mod families;
 mod family_scan;
 mod heat;
+mod incomplete;
 mod levels;
 mod moves;
 mod planner;
@@ -809,6 +810,15 @@ impl Repair {
         {
             return change(action);
         }
+        // One that stays as an extent source must not make the set look complete.
+        let may_stay = |cs: &CsId| {
+            view.role_of(*cs) == Some(Role::InSync)
+                && view.in_sync().count() < view.wanted_replicas()
+                && self.is_extent_source_on(*cs, &view, world)
+        };
+        if let Some(cs) = incomplete::replaced(&view, world).filter(|cs| !may_stay(cs)) {
+            return incomplete::remove(&view, cs);
+        }
         // A stale replica that can't be filled now must not hold up another one that can.
         let is_stale = |cs: CsId| view.role_of(cs) == Some(Role::Stale);
         let is_ready = |cs: CsId| world.can_be_filled(&view, cs, is_unfillable);
@@ -850,10 +860,15 @@ impl Repair {
                 }
             }
             Some(RepairStep::Change(c)) => Plan::Change(c),
-            Some(RepairStep::Place) if families::awaits_servers(&view, world) => Plan::Nothing,
+            Some(RepairStep::Place) if families::awaits_servers(&view, world) => {
+                move_closer(&view, world, is_unfillable, random)
+            }
             Some(RepairStep::Place) => match new_place(&view, world, random) {
                 Some(cs) => copy_to(cs, &view, missing(&view), world),
-                None => Plan::Unplaceable,
+                None => match incomplete::better_place(&view, world, &is_unfillable, random) {
+                    Some((cs, urgency)) => copy_to(cs, &view, urgency, world),
+                    None => Plan::Unplaceable,
+                },
             },
         }
     }
@@ -901,6 +916,7 @@ impl Repair {
                 _ if self.priority_chunks.includes(view) => Priority::Awaited,
                 _ if view.in_sync().count() < view.wanted_replicas() => Priority::Repair,
                 Some(priority) if !view.in_sync().any(is_drained) => priority,
+                _ if queries::gains_spread(state.cluster(), view, &learners) => Priority::Repair,
                 _ => Priority::Drain,
             };
             self.work.begin_fill(

@@ -3,7 +3,7 @@
 
 use super::repair::Repair;
 use crate::server::Context;
-use crate::state::{ChunkView, config};
+use crate::state::{ChunkView, config, queries};
 use shards::ConnId;
 use wire::cs_api::CsCommand;
 use wire::{ChunkId, Role};
@@ -39,7 +39,12 @@ impl Risk {
 /// Follows a Repair.
 pub fn tell_primary(view: &ChunkView, repair: &Repair, conn: ConnId, cx: &mut Context<'_>) {
     if let Some(learner) = view.with_role(Role::Learner).next() {
-        let risk = Risk::of(view.in_sync().count(), view.policy.normal.into());
+        let (cluster, in_sync) = (cx.state.cluster(), Vec::from_iter(view.in_sync()));
+        let copies = match queries::gains_spread(cluster, view, &[learner]) {
+            true => queries::spread(cluster, &view.policy, &in_sync),
+            false => in_sync.len(),
+        };
+        let risk = Risk::of(copies, view.policy.normal.into());
         tell_share(view.chunk, risk, repair.copies_to(learner), conn, cx);
     }
 }

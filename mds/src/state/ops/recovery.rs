@@ -297,9 +297,7 @@ fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
     tables.chunks.history_mut().set_had_in_sync(chunk, (in_sync < usize::from(had)).then_some(had));
     let servers: Vec<CsId> = set[..in_sync].iter().map(|(cs, _)| *cs).collect();
     let before: Vec<CsId> = record.replicas.iter().chain(set.iter().copied()).map(|(cs, _)| cs).collect();
-    let lacks_domains = queries::set_lacks_domains(tables.cluster, &policy, &servers, &|_| true)
-        && queries::spread(tables.cluster, &policy, &servers)
-            < queries::spread(tables.cluster, &policy, &before);
+    let lacks_domains = super::sets::loses_needed_domain(tables.cluster, &policy, &before, &servers);
     tables.chunks.history_mut().set_lacks_domains(chunk, lacks_domains);
     if in_sync < usize::from(had.min(policy.minimum)) || lacks_domains {
         tables.chunks.history_mut().set_below_minimum(chunk, Some(epoch));

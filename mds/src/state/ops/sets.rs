@@ -11,6 +11,7 @@ use crate::state::namespace::Namespace;
 use crate::state::queries::{chunk_view, set_lacks_domains, spread};
 use crate::state::snapshots::Snapshots;
 use shards::mutant::{Mutant, on};
+use wire::attribute::Policy;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId, Epoch, Role};
 
@@ -150,11 +151,22 @@ fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
 /// enough domains stays writable while it moves, like one whose minimum was raised.
 pub(super) fn will_lack_domains(cluster: &Cluster, old: &ChunkView, in_sync: &[CsId]) -> bool {
     let before: Vec<CsId> = old.in_sync().collect();
-    let has_lost_one = || spread(cluster, &old.policy, in_sync) < spread(cluster, &old.policy, &before);
     let would_resume = old.lacks_minimum() && in_sync.len() > before.len();
-    (old.lacks_domains || would_resume || has_lost_one())
-        && set_lacks_domains(cluster, &old.policy, in_sync, &|_| true)
+    let waits_on =
+        (old.lacks_domains || would_resume) && set_lacks_domains(cluster, &old.policy, in_sync, &|_| true);
+    (waits_on || loses_needed_domain(cluster, &old.policy, &before, in_sync))
         && !on(Mutant::LostDomainStopsNoWrite)
+}
+
+/// Whether the servers in sync are in fewer failure domains than those `before`, and in too few for a write.
+pub(super) fn loses_needed_domain(
+    cluster: &Cluster,
+    policy: &Policy,
+    before: &[CsId],
+    in_sync: &[CsId],
+) -> bool {
+    spread(cluster, policy, in_sync) < spread(cluster, policy, before)
+        && set_lacks_domains(cluster, policy, in_sync, &|_| true)
 }
 
 /// Gives a chunk a new set at the next epoch, and remembers what it has lost.

@@ -2,6 +2,7 @@
 //!
 //! The *spread* of some servers is the number of their failure domains.
 
+use crate::state::answer::ChunkView;
 use crate::state::cluster::Cluster;
 use crate::state::config;
 use shards::mutant::{Mutant, on};
@@ -50,6 +51,14 @@ fn spread_up_to(most: u8, cluster: &Cluster, policy: &Policy, servers: impl Iter
 /// The spread of these servers, as far as the minimum asks for it.
 pub fn spread(cluster: &Cluster, policy: &Policy, servers: &[CsId]) -> usize {
     spread_up_to(policy.minimum, cluster, policy, servers.iter().copied())
+}
+
+/// Whether replicas on these servers take a chunk into a further failure domain that its minimum asks for.
+pub fn gains_spread(cluster: &Cluster, view: &ChunkView, added: &[CsId]) -> bool {
+    let with = |added: &[CsId]| {
+        spread_up_to(view.policy.minimum, cluster, &view.policy, view.in_sync().chain(added.iter().copied()))
+    };
+    with(added) > with(&[])
 }
 
 /// The spread that a write needs: the minimum, or what the cluster has. A cluster with too few failure domains for the

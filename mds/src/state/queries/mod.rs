@@ -43,7 +43,7 @@ pub(super) use chunks::awaits_whole_replica;
 pub(crate) use chunks::{
     chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, missing_chunks,
 };
-pub(crate) use domains::{domain_of, lack_domains, required_spread, set_lacks_domains, spread};
+pub(crate) use domains::{domain_of, gains_spread, lack_domains, required_spread, set_lacks_domains, spread};
 pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
     targets_left_open,

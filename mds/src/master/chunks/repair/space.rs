@@ -127,7 +127,11 @@ impl FreeSpace {
 
 fn can_spare(view: &ChunkView, cs: CsId, world: &World<'_>) -> bool {
     let set = world.views(view.in_sync());
+    let shares_host =
+        |server: &CsView| set.iter().filter(|other| other.host_id == server.host_id).count() > 1;
     set.len() > kept_replicas(&view.policy)
+        // Repair would move one of those that share a host back here.
+        && (set.iter().any(|server| server.cs == cs && shares_host(server)) || !set.iter().any(|server| shares_host(server)))
         // The duplicate may be the new replica of a move, and would be copied again.
         && !super::has_surplus(view)
         && set.iter().any(|server| server.cs == cs && is_duplicate(server, &set, &view.policy, world.pool))

@@ -1,9 +1,9 @@
 //! The server to which repair copies a chunk, and the space that the copy may take there.
 
-use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
+use super::{Plan, World, dismiss, families, has_surplus, incomplete, source_of, space};
 use crate::master::chunks::placement::{self, Claim, CsView, Deviation, Missing};
 use crate::master::chunks::work::Urgency;
-use crate::state::{self, ChunkView, Liveness};
+use crate::state::{self, ChunkView, Liveness, queries};
 use wire::data::MAX_REPLICAS;
 use wire::{CsId, Role};
 
@@ -108,7 +108,7 @@ fn find_place(
     placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?.pop()
 }
 
-/// Brings a chunk with all its replicas closer to its policy: first a replica is added, then the surplus one leaves. If
+/// Brings a chunk that gets no further replica closer to its policy: first a replica is added, then the surplus one leaves. If
 /// the set is full, one leaves first, if writes can spare it.
 pub(super) fn move_closer(
     view: &ChunkView,
@@ -116,6 +116,10 @@ pub(super) fn move_closer(
     is_unfillable: impl Fn(CsId) -> bool,
     random: &mut dyn FnMut() -> u64,
 ) -> Plan {
+    if view.in_sync().count() < usize::from(view.policy.normal) {
+        let better = incomplete::better_place(view, world, &is_unfillable, random);
+        return better.map_or(Plan::Nothing, |(to, urgency)| copy_to(to, view, urgency, world));
+    }
     let Some(urgency) = world.reason_to_move(view) else { return Plan::Nothing };
     let set = world.without_surplus(view);
     // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
@@ -137,7 +141,9 @@ pub(super) fn move_closer(
     match world.pool.improve(&set, &view.policy, &can_take, random) {
         Some((from, to)) => {
             let beside: Vec<&CsView> = set.iter().copied().filter(|v| v.cs != from).collect();
-            copy_to(families::place(view, to, &beside, &can_take, world), view, urgency, world)
+            let to = families::place(view, to, &beside, &can_take, world);
+            let is_exposed = queries::gains_spread(world.state.cluster(), view, &[to]);
+            copy_to(to, view, if is_exposed { Urgency::Exposed } else { urgency }, world)
         }
         None => Plan::Unplaceable,
     }

@@ -1,6 +1,6 @@
 //! The cluster as one step of repair sees it, and what that says about a single chunk.
 
-use super::{KEEP, evacuation, lost_learners};
+use super::{KEEP, evacuation, incomplete, lost_learners};
 use crate::master::chunks::placement::{self, Availability, CsView, Deviation, Pool};
 use crate::master::chunks::work::Urgency;
 use crate::master::servers::registry::CsRegistry;
@@ -167,6 +167,7 @@ impl<'a> World<'a> {
             || self.evacuation(view).is_some()
             || self.step(view, &|cs| self.fitness(cs).for_repair()).is_some()
             || self.reason_to_move(view).is_some()
+            || incomplete::replaced(view, self).is_some()
     }
 
     /// The servers in sync that remain when the surplus has left.
@@ -174,10 +175,13 @@ impl<'a> World<'a> {
         placement::without_surplus(self.views(view.in_sync()), &view.policy)
     }
 
-    /// Why a chunk with all its replicas should still move, if it should: they are not where the policy wants them.
+    /// Why a chunk should move, if it should: its replicas are not where the policy wants them.
     pub(super) fn reason_to_move(&self, view: &ChunkView) -> Option<Urgency> {
         let set = self.without_surplus(view);
-        if set.len() != usize::from(view.policy.normal) || !self.may_place {
+        if set.len() != usize::from(view.policy.normal) {
+            return incomplete::reason_to_move(view, self);
+        }
+        if !self.may_place {
             return None;
         }
         let deviation = Deviation::of(&set, &view.policy).within(&self.tiers, &view.policy);

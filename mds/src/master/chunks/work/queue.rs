@@ -17,6 +17,8 @@ pub enum Urgency {
     Missing { in_sync: u8 },
     /// A replica is missing, and would share a failure domain with one of several others.
     Duplicate,
+    /// The copy takes the chunk into a failure domain that its minimum asks for, or off its only host.
+    Exposed,
     /// Replicas share a failure domain.
     Shared,
     /// A replica is on a server that is being removed.
@@ -29,7 +31,7 @@ impl Urgency {
     pub fn priority(self) -> Priority {
         match self {
             Urgency::Awaited => Priority::Awaited,
-            Urgency::Missing { .. } | Urgency::Duplicate => Priority::Repair,
+            Urgency::Missing { .. } | Urgency::Duplicate | Urgency::Exposed => Priority::Repair,
             Urgency::Shared | Urgency::Leaving | Urgency::OtherTier => Priority::Drain,
         }
     }
@@ -134,7 +136,7 @@ impl Queue {
 
     /// The backlogs of which no other shard takes a part, as they are of last replicas or of moves.
     pub fn own_backlogs(&self) -> impl Iterator<Item = (Source, usize)> {
-        let offered = (Urgency::Missing { in_sync: 2 }, ChunkId(0))..(Urgency::Shared, ChunkId(0));
+        let offered = (Urgency::Missing { in_sync: 2 }, ChunkId(0))..(Urgency::Exposed, ChunkId(0));
         let all = self.waiting.iter().map(|(source, waiting)| (*source, &waiting.chunks));
         all.filter(move |(_, chunks)| chunks.range(offered.clone()).next().is_none())
             .map(|(source, chunks)| (source, chunks.len()))

@@ -98,6 +98,92 @@ fn two_replicas_on_one_host_part_when_the_room_has_another() {
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
 }
 
+fn on_one_host(b: &Bench) -> usize {
+    let hosts = |view: &ChunkView| {
+        BTreeSet::from_iter(view.in_sync().map(|cs| b.state.cluster().cs(cs).unwrap().host_id)).len()
+    };
+    b.views().iter().filter(|view| hosts(view) == 1).count()
+}
+
+/// Runs for longer than a scan pauses, and asserts that nothing is proposed.
+fn assert_at_rest(b: &mut Bench) {
+    b.iterations(100);
+    assert_eq!(b.iterations(600), 0, "{:?}", b.views());
+}
+
+/// Twenty chunks of which the last room has only `near[0]` and `near[3]`, on two hosts. Its other servers are down.
+fn last_room() -> (Bench, Vec<CsId>, Vec<CsId>) {
+    let (mut b, near, far) = two_rooms();
+    b.file("disk", &vec![vec![near[0], near[3], far[0], far[3]]; 20]);
+    far.iter().chain(&near[4..]).for_each(|cs| b.disconnect(*cs));
+    b.run_until(2000, |b| missing_in(b, "b") == 20);
+    (b, near, far)
+}
+
+#[test]
+fn replicas_of_the_last_room_part_again_after_a_restart() {
+    for (may_place, is_replaced) in [(true, false), (false, false), (true, true)] {
+        let (mut b, near, far) = last_room();
+        b.may_place = may_place;
+        b.disconnect(near[3]);
+        b.run_until(2000, |b| {
+            on_one_host(b) == 20 && b.views().iter().all(|view| in_room(b, view, "a") == 2)
+        });
+        assert_at_rest(&mut b);
+        let (back, before) = (near[if is_replaced { 6 } else { 3 }], b.copies());
+        b.connect(back);
+        b.run_until(2000, |b| on_one_host(b) == 0);
+        assert_at_rest(&mut b);
+        assert_eq!((b.copies() - before, b.copies_to[&back]), (20, 20));
+        assert!(b.views().iter().all(|view| view.in_sync().count() == 2));
+
+        b.may_place = true;
+        far.iter().for_each(|cs| b.connect(*cs));
+        b.run_until(2000, |b| b.is_whole() && b.misplaced() == 0);
+        assert_eq!([far[0], far[3]].map(|cs| b.copies_to[&cs]), [20, 20], "the stale replicas catch up");
+        assert_eq!(b.copies() - before, 3 * 20);
+    }
+}
+
+#[test]
+fn a_server_of_the_last_room_can_be_removed_whether_it_runs_or_not() {
+    for (leaver, runs) in [(0, true), (3, true), (3, false)] {
+        let (mut b, near, _) = last_room();
+        b.connect(near[6]);
+        if !runs {
+            b.disconnect(near[leaver]);
+        }
+        b.drain(near[leaver], true);
+        b.repair.scan_anew(&b.state);
+        b.run_until(2000, |b| b.state.chunks().replica_count(near[leaver]) == 0);
+        assert_at_rest(&mut b);
+        assert_eq!((b.copies(), on_one_host(&b)), (20, 0));
+        assert!(b.views().iter().all(|view| view.in_sync().count() == 2 && view.replicas.len() == 4));
+    }
+}
+
+#[test]
+fn replicas_that_have_to_share_a_room_do_not_stay_on_one_host() {
+    let (mut b, _) = Bench::of_today(0, 1);
+    let cs = [0, 0, 1].map(|host| b.server(host, "a.1.1"));
+    b.balance_margin = 0.0;
+    b.set(ROOT, "replicas", "2:1");
+    b.set(ROOT, "failure-domain", "room");
+    b.file("disk", &vec![vec![cs[0], cs[1]]; 10]);
+    b.run_until(2000, |b| on_one_host(b) == 0 && b.is_whole());
+    assert_at_rest(&mut b);
+    assert_eq!(b.copies(), 10);
+}
+
+#[test]
+fn a_chunk_that_is_in_too_few_domains_is_copied_like_one_that_lacks_a_replica() {
+    let (mut b, cs) = Bench::of_today(4, 3);
+    (b.balance_margin, b.fill_iterations) = (0.0, 10);
+    b.file("disk", &vec![cs[..3].to_vec(); 40]);
+    b.run_until(2000, |b| on_one_host(b) == 0);
+    assert_eq!(b.most_from[&cs[0]], b.limits.from_shard);
+}
+
 #[test]
 fn the_maximum_is_inherited_and_stored_and_needs_its_level() {
     let (mut b, ..) = two_rooms();
