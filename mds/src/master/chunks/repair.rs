@@ -62,7 +62,8 @@ use shards::{ConnId, Timestamp};
 use space::FreeSpace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use targets::{copy_to, move_closer, new_place};
+use targets::{copy_to, exchange, move_closer, new_place};
+use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, Role};
 
 /// Chunks looked at in one step.
@@ -448,6 +449,12 @@ impl Repair {
         let view_of = |chunk| world.state.chunk(chunk).expect("the rebalancer has just seen it");
         for (chunk, target) in copies {
             let view = view_of(chunk);
+            if view.replicas.len() >= MAX_REPLICAS {
+                self.work
+                    .set_exchange(chunk, self.rebalancer.moves().leaver(chunk).map(|from| (from, target)));
+                self.look_at(chunk, world.state);
+                continue;
+            }
             let slots = source_of(&view, world.registry).zip(self.rebalancer.moves().priority(chunk));
             let (source, priority) = slots.expect("the move has taken its slots");
             self.propose_copy(&view, Slots { source, target, priority }, Reason::Move(priority), world);
@@ -550,6 +557,9 @@ impl Repair {
     fn begin(&mut self, chunk: ChunkId, plan: Plan, world: &World<'_>) -> Option<Action> {
         if !matches!(plan, Plan::Fill(_)) {
             self.end_fill(chunk, world.state, world.now);
+        }
+        if !matches!(plan, Plan::Change(_) | Plan::Copy { .. }) {
+            self.work.set_exchange(chunk, None);
         }
         self.work.set_unplaceable(chunk, matches!(plan, Plan::Unplaceable));
         match plan {
@@ -809,6 +819,9 @@ impl Repair {
             world.needless_learner(&view, is_unfillable).or_else(|| world.slow_member(&view))
         {
             return change(action);
+        }
+        if let Some(plan) = self.work.exchange(chunk).and_then(|servers| exchange(&view, servers, world)) {
+            return plan;
         }
         // One that stays as an extent source must not make the set look complete.
         let may_stay = |cs: &CsId| {

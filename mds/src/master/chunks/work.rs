@@ -123,6 +123,8 @@ struct Entry {
     job: Option<Box<Job>>,
     /// Its last in-sync replica has damaged blocks that it may not give up yet.
     is_held_up: bool,
+    /// The move, as (from, to), of a set that has no place for a learner. The old replica leaves first.
+    exchange: Option<(CsId, CsId)>,
 }
 
 impl Entry {
@@ -138,7 +140,11 @@ impl Entry {
     }
 
     fn is_empty(&self) -> bool {
-        self.check.is_none() && self.step.is_none() && self.job.is_none() && !self.is_held_up
+        self.check.is_none()
+            && self.step.is_none()
+            && self.job.is_none()
+            && !self.is_held_up
+            && self.exchange.is_none()
     }
 }
 
@@ -279,6 +285,14 @@ impl WorkTable {
         });
     }
 
+    pub fn set_exchange(&mut self, chunk: ChunkId, exchange: Option<(CsId, CsId)>) {
+        self.update(chunk, |entry| entry.exchange = exchange);
+    }
+
+    pub fn exchange(&self, chunk: ChunkId) -> Option<(CsId, CsId)> {
+        self.entries.get(&chunk)?.exchange
+    }
+
     pub fn set_unplaceable(&mut self, chunk: ChunkId, is_unplaceable: bool) {
         match is_unplaceable {
             true => self.unplaceable.insert(chunk.0),
@@ -291,7 +305,7 @@ impl WorkTable {
         self.unplaceable.remove(chunk.0);
         self.update(chunk, |entry| {
             entry.step.take_if(|step| !matches!(step, Step::Proposed(..)));
-            (entry.check, entry.is_held_up) = (None, false);
+            (entry.check, entry.is_held_up, entry.exchange) = (None, false, None);
         });
     }
 

@@ -16,7 +16,7 @@ use crate::state::cluster::Cluster;
 use crate::state::legacy::LEVEL_OF_CODED_CHUNKS;
 use crate::state::namespace::{Body, Namespace};
 use crate::state::queries::{
-    self, KNOWS_DELETIONS, chunk_map, chunk_policy, chunk_view, contradicts_binding, is_used_since_recovery,
+    KNOWS_DELETIONS, chunk_map, chunk_policy, chunk_view, contradicts_binding, is_used_since_recovery,
     lacks_binding, may_add_lost_files,
 };
 use crate::state::recovery::Recoveries;

@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - bases come in the order of their priorities, and those that can spare the fewest fragments first;
-//! - a fragment moves for any other reason only while its base is whole, and one at a time.
+//! - a fragment moves for any other reason only while nothing of its base can be rebuilt, and one at a time.
 
 use super::balance::Balance;
 use super::base_scan::BaseScan;
@@ -338,7 +338,13 @@ impl Rebuilder {
         let is_quiet = subject
             .fragments()
             .all(|(id, f)| f.next.is_none() && !jobs.is_busy(id) && !jobs.is_paused(id, cx.now()));
-        if subject.is_whole() && is_quiet && world.may_place {
+        // What is missing has no place, for example because its room is down.
+        let is_at_its_best = !waits
+            && is_readable
+            && subject
+                .fragments()
+                .all(|(_, f)| !f.is_damaged && world.fitness(f.cs).of_data() != Liveness::Inactive);
+        if (subject.is_whole() || is_at_its_best) && is_quiet && world.may_place {
             waits |= self.move_closer(subject, world, jobs, scheduler, cx) == Outlook::Again;
         }
         if waits { Outlook::Again } else { Outlook::Done }
@@ -354,7 +360,11 @@ impl Rebuilder {
     ) -> Outlook {
         let (set, policy, priority) = (subject.record.holders(), &subject.policy, subject.priority(world));
         let (bytes, random) = (subject.bytes_of_fragment(), &mut || cx.io.random());
-        let better = policy.improve(&set, world.pool, random);
+        let absent: Vec<CsId> = set.iter().copied().filter(|cs| !world.fitness(*cs).serves()).collect();
+        let better = policy.improve(&set, &absent, world.pool, random);
+        if better.is_none() && !absent.is_empty() {
+            return Outlook::Done;
+        }
         let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler));
         if let Some((from, to)) = step {
             let priority = if better.is_some() { priority } else { Priority::Rebalance };

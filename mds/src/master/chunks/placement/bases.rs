@@ -135,9 +135,17 @@ impl BasePolicy {
         }
     }
 
-    /// The move that brings a whole base closest to its policy, as (from, to). `None` if no move helps.
-    pub fn improve(&self, holders: &[CsId], pool: &Pool, random: Random) -> Option<(CsId, CsId)> {
-        let hosts = std::cell::LazyCell::new(|| pool.hosts_with_room(&self.data));
+    /// The move that brings a base closest to its policy, as (from, to). `None` if no move helps. The fragments of `absent`
+    /// servers can't be rebuilt. They keep their places, so that no move has to be undone when they return.
+    pub fn improve(
+        &self,
+        holders: &[CsId],
+        absent: &[CsId],
+        pool: &Pool,
+        random: Random,
+    ) -> Option<(CsId, CsId)> {
+        let absent_hosts = || BTreeSet::from_iter(pool.views(absent).iter().map(|view| view.host_id)).len();
+        let hosts = std::cell::LazyCell::new(|| pool.hosts_with_room(&self.data) + absent_hosts());
         let judge = |holders: &[CsId]| Deviation {
             stacked: self.stacked(&pool.views(holders), || *hosts),
             ..self.deviation(holders, pool.servers())
@@ -148,7 +156,7 @@ impl BasePolicy {
         }
         let is_new = |view: &CsView| !holders.contains(&view.cs) && view.room_for(Claim::Repair) > 0;
         let mut best = None;
-        for (nth, &from) in holders.iter().enumerate() {
+        for (nth, &from) in holders.iter().enumerate().filter(|(_, cs)| !absent.contains(cs)) {
             let mut moved = holders.to_vec();
             moved.remove(nth);
             let policy = self.of_fragment(nth);

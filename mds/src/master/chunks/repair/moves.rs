@@ -280,10 +280,10 @@ fn can_take(to: &CsView, priority: Priority, world: &World<'_>) -> bool {
     world.pool.is_well(to) && (is_shed || to.room_bytes() > 0)
 }
 
-/// Whether a chunk has all its replicas on servers that are up and stay, and room for one more.
+/// Whether a chunk has all its replicas on servers that are up and stay, and room for one more or can spare one.
 pub fn is_movable(view: &ChunkView, world: &World<'_>) -> bool {
     view.replicas.len() == usize::from(view.policy.normal)
-        && view.replicas.len() < MAX_REPLICAS
+        && usize::from(view.policy.minimum) < MAX_REPLICAS
         && view.replicas.iter().all(|&(cs, role)| role == Role::InSync && world.fitness(cs).stays())
 }
 

@@ -102,7 +102,7 @@ impl Rebalancer {
         }
         let cost = ReplicaSize::on(full.cs, world).cost(1, 1);
         // One that can't move now will when its set is complete again.
-        if view.policy.normal < MAX_REPLICAS as u8
+        if view.policy.minimum < MAX_REPLICAS as u8
             && refuge(view, full, cost, &|_| true, world, random).is_some()
         {
             if self.blocked.len() < MAX_BLOCKED {

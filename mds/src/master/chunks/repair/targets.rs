@@ -149,6 +149,21 @@ pub(super) fn move_closer(
     }
 }
 
+/// The next step of a move whose set has no place for a learner. `None` if the set has changed in another way meanwhile.
+pub(super) fn exchange(view: &ChunkView, (from, to): (CsId, CsId), world: &World<'_>) -> Option<Plan> {
+    let rest: Vec<CsId> = view.in_sync().filter(|cs| *cs != from).collect();
+    let takes = |to: &CsView| world.pool.is_open(to) && world.is_reachable(view, to.cs);
+    let goes_on = rest.len() + 1 == usize::from(view.policy.normal)
+        && rest.iter().all(|cs| world.fitness(*cs).stays())
+        && world.at_present().keep_minimum(view, &rest)
+        && view.role_of(to).is_none()
+        && world.servers.get(&to).is_some_and(takes);
+    goes_on.then(|| match view.role_of(from) {
+        Some(_) => incomplete::remove(view, from),
+        None => copy_to(to, view, super::missing(view), world),
+    })
+}
+
 pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) -> Plan {
     let Some(source) = source_of(view, world.registry) else { return Plan::Nothing };
     let coded = world.state.chunks().coded();

@@ -320,3 +320,18 @@ fn a_removal_does_not_wait_for_slow_moves_of_the_rebalancer() {
     b.drain(leaver, true);
     b.run_until(100, |b| b.state.chunks().replica_count(leaver) == 0);
 }
+
+#[test]
+fn chunks_with_the_most_replicas_are_balanced_too() {
+    let (mut b, cs) = Bench::of_today(16, 1);
+    b.set(ROOT, "replicas", "15:8");
+    b.replica_bytes = Some(1000 * MB);
+    b.file("disk", &vec![cs[..15].to_vec(); 32]);
+    let on_new = |b: &Bench| b.state.chunks().replica_count(cs[15]);
+    b.run_until(20_000, |b| {
+        assert!(b.views().iter().all(|view| view.in_sync().count() >= 14));
+        on_new(b) >= 25 && b.is_whole()
+    });
+    b.iterations(2000);
+    assert_eq!((b.iterations(600), b.is_whole(), b.copies()), (0, true, on_new(&b)));
+}
