@@ -12,13 +12,13 @@ pub struct LogHashes(VecDeque<(u64, u64)>);
 impl LogHashes {
     /// Begins with a state that was read from a snapshot.
     pub fn new(state: &State) -> LogHashes {
-        LogHashes([(state.applied(), state.log_hash())].into())
+        LogHashes([(state.applied(), state.log_hash().value())].into())
     }
 
     /// The state has applied the commands of this entry.
     pub fn applied(&mut self, entry: &[u8], state: &mut State) {
         state.hash_entry(entry);
-        self.0.push_back((state.applied(), state.log_hash()));
+        self.0.push_back((state.applied(), state.log_hash().value()));
     }
 
     pub fn forget_before(&mut self, index: u64) {
@@ -34,9 +34,13 @@ impl LogHashes {
         Some(self.0[self.position(index)?].1)
     }
 
-    /// Whether the log is known to have other entries than a generation of its history, up to the end of that.
-    pub fn contradict(&self, head: &GenerationHead) -> bool {
-        let hashes = self.at(head.last_index).zip(head.log_hash);
-        hashes.is_some_and(|(ours, theirs)| ours != theirs.hash) && !on(Mutant::IgnoreLogHash)
+    /// Whether the log of this state has the same entries as a generation of its history, up to the end of that. `None` if
+    /// that can't be told.
+    pub fn agree(&self, head: &GenerationHead, state: &State) -> Option<bool> {
+        let theirs = head.log_hash.filter(|_| !on(Mutant::IgnoreLogHash))?.hash;
+        match self.at(head.last_index) {
+            Some(ours) => Some(ours == theirs),
+            None => state.log_hash().shares_era(head.last_index, theirs),
+        }
     }
 }

@@ -117,7 +117,8 @@ impl Replay {
     /// The newer one of `base` and of what was read, and whether that is what was read.
     pub fn into_copy(self, base: Option<MetadataCopy>) -> (Option<MetadataCopy>, bool) {
         let Stage::Log(copy) = self.stage else { return (base, false) };
-        let log_hash = self.head.log_hash.map(|claimed| LogHash { hash: copy.state.log_hash(), ..claimed });
+        let hash = copy.state.log_hash().value();
+        let log_hash = self.head.log_hash.map(|claimed| LogHash { hash, ..claimed });
         let reached = GenerationHead { last_index: copy.index, last_term: copy.term, log_hash, ..self.head };
         match is_newer(&reached, base.as_ref()) {
             true => (Some(copy.in_place_of(base)), true),

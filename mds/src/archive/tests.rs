@@ -154,6 +154,12 @@ impl Site {
         }
     }
 
+    /// A new master's first entry is raft's own.
+    fn begin_term(&mut self) {
+        self.elect();
+        self.log.append(&[Entry { index: self.log.last() + 1, term: self.term, ..Entry::default() }]);
+    }
+
     fn tick(&mut self, ticks: usize) {
         let removed = BTreeSet::new();
         let source = Source {
@@ -352,6 +358,45 @@ fn a_log_that_is_old_or_has_branched_off_is_noticed_and_a_recovery_prefers_the_a
     site.make_directories(1);
     assert_eq!([site.compare(&common), site.compare(&head)], [Comparison::Contained; 2]);
     assert!(!is_newer(&head, Some(&site.directory())), "the directory has one entry more");
+}
+
+#[test]
+fn a_branch_is_noticed_when_the_log_is_compacted_beyond_the_end_of_the_archive() {
+    let (mut site, mut old) = (Site::with_password(&[1]), Site::with_password(&[]));
+    site.run(1);
+    let common = site.generation(1).0;
+    site.begin_term();
+    site.make_directories(3);
+    site.run(1);
+    let head = site.generation(1).0;
+    old.begin_term();
+    (0..5).for_each(|_| old.commit(Command::internal(2, Internal::Noop)));
+    site.restores(1, &Keyring::default(), Some(old.backup())).unwrap();
+
+    site.make_directories(1);
+    site.begin_term();
+    site.make_directories(1);
+    for restarted in [&mut site, &mut old] {
+        restarted.log.compact(restarted.state.applied(), restarted.state.applied());
+        restarted.hashes = LogHashes::new(&restarted.state);
+    }
+    assert_eq!([old.compare(&common), old.compare(&head)], [Comparison::Contained, Comparison::Branched]);
+    assert_eq!([site.compare(&common), site.compare(&head)], [Comparison::Contained; 2]);
+    assert!(!is_newer(&head, Some(&site.backup())));
+}
+
+#[test]
+fn an_outdated_directory_does_not_give_way_to_the_beginning_of_its_own_log() {
+    let mut site = Site::new(&[1]);
+    site.run(1);
+    let of_former_holder = site.generation(1).0;
+    site.make_directories(2);
+    for mut copy in [site.directory(), site.backup()] {
+        copy.is_outdated = true;
+        assert!(!is_newer(&of_former_holder, Some(&copy)));
+        let without_hash = GenerationHead { log_hash: None, ..of_former_holder };
+        assert!(is_newer(&without_hash, Some(&copy)), "it may be of the log that the directory lacks");
+    }
 }
 
 #[test]

@@ -134,13 +134,13 @@ impl MetadataCopy {
             return head.last_index > self.index;
         }
         let has_all = head.last_index >= self.state.applied();
+        let agrees = self.hashes.agree(head, &self.state);
         // A former holder may have only the beginning of an outdated log.
-        let is_beginning = head.last_index < self.state.applied()
-            && head.log_hash.is_some_and(|theirs| self.hashes.at(head.last_index) == Some(theirs.hash));
+        let is_beginning = !has_all && agrees == Some(true);
         self.is_outdated && !is_beginning
             || has_all && head.last_index > self.committed.applied()
             || head.last_term > self.term
-            || self.hashes.contradict(head)
+            || agrees == Some(false)
     }
 
     /// Applies the next entries, from the archive. [`MetadataCopy::in_place_of`] must follow the last ones.

@@ -26,6 +26,7 @@
 //! | `quotas` | what the directories with a quota use, derived from the parts |
 //! | `policy_index` | what the clones of templates ask of their bases, derived from the parts |
 //! | `verify` | the check of all tables against each other |
+//! | `log_hash` | tells this log from one that has branched off |
 //! | `legacy` | what the log entries of old feature levels mean, and the level of each entry and record |
 //! | `format` | raft's snapshots of the whole state, and the disk format of the types of messages |
 
@@ -39,6 +40,7 @@ pub mod config;
 mod format;
 mod leases;
 mod legacy;
+mod log_hash;
 mod namespace;
 mod ops;
 mod policy_index;
@@ -92,6 +94,7 @@ pub(crate) use {chunks::AbandonedChunk, chunks::Outgrown, command::COMMAND_VERSI
 
 use format::{Counters, Layout, Small, state_from_head};
 use namespace::{Body, Inode};
+use log_hash::LogHash;
 use verify::verify_state;
 use wire::level::Feature;
 use wire::mds_api::{FileAttr, MdsRequest};
@@ -100,7 +103,7 @@ use wire::{ChunkId, ClusterInfo, FeatureLevel, FileId, ROOT};
 #[derive(Clone)]
 pub struct State {
     applied: u64,
-    log_hash: u64,
+    log_hash: LogHash,
     namespace: Namespace,
     chunks: Chunks,
     leases: Leases,
@@ -156,17 +159,15 @@ impl State {
         self.applied
     }
 
-    /// A running hash of all applied entries from feature level 10 on. It tells apart two logs with the same terms and indexes.
-    pub fn log_hash(&self) -> u64 {
-        self.log_hash
+    /// The hash of all applied entries from feature level 10 on.
+    pub fn log_hash(&self) -> &LogHash {
+        &self.log_hash
     }
 
     /// Adds the entry whose commands were just applied to [`State::log_hash`].
     pub fn hash_entry(&mut self, entry: &[u8]) {
         if self.level().has(Feature::LogHash) {
-            let word = self.applied << 32 | u64::from(wire::crc(entry));
-            // Each step is a permutation, so a difference stays.
-            self.log_hash = (self.log_hash.rotate_left(29) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            self.log_hash.add(self.applied, entry);
         }
     }
 

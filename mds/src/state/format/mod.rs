@@ -99,7 +99,7 @@ pub(in crate::state) enum Block {
     // Level 10.
     LackingDomains(Vec<ChunkId>),
     DefaultReplicas(u8),
-    LogHash(u64),
+    LogHash(Box<super::LogHash>),
     TokenPurposes(Vec<(wire::token::TokenId, stored::TokenPurpose)>),
     RunningTime(Box<super::RunningTime>),
 }

@@ -61,7 +61,7 @@ impl StateReader {
 pub(in crate::state) fn state_from_head(counters: &Counters, small: Small) -> State {
     State {
         applied: counters.applied,
-        log_hash: 0,
+        log_hash: Default::default(),
         namespace: namespace::from_head(counters),
         chunks: chunks::from_head(counters),
         leases: leases::from_head(counters, &small),
@@ -132,7 +132,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),
         B::Usage(rows) => usages.load(*rows),
         B::Audit(records) => audit.load(records),
-        B::LogHash(hash) => state.log_hash = hash,
+        B::LogHash(hash) => state.log_hash = *hash,
         B::End { inodes, chunks: records } => {
             let found = (namespace.file_count(), chunks.count());
             if found != (inodes, records) {

@@ -22,8 +22,8 @@ impl StateWriter {
         recovery::write(state.recoveries(), &mut sections);
         state.usages().write(&mut sections);
         state.audit().write(&mut sections);
-        if state.log_hash() != 0 {
-            sections.add(Order::LogHash, once(Block::LogHash(state.log_hash())));
+        if !state.log_hash().is_empty() {
+            sections.add(Order::LogHash, once(Block::LogHash(Box::new(state.log_hash().clone()))));
         }
         sections.add(Order::Head, once(Block::Head(Box::new((counters, small)))));
         sections.add(

@@ -792,7 +792,9 @@ fn state_at_level_10() -> State {
     let mut state = state_at_level_9();
     raise_level(&mut state, FeatureLevel::L10);
     load(&mut state, [Block::LackingDomains(vec![ChunkId(1)]), Block::DefaultReplicas(2)]);
-    load(&mut state, [Block::LogHash(0x0102_0304_0506_0708)]);
+    let mut log_hash = crate::state::LogHash::default();
+    log_hash.add(6, b"entry");
+    load(&mut state, [Block::LogHash(Box::new(log_hash))]);
     state
 }
 
@@ -801,9 +803,9 @@ fn the_hash_of_the_log_begins_at_level_10_and_is_pinned() {
     let hash_behind = |mut state: State| {
         state.apply(7, &Command::internal(3, Internal::Noop));
         state.hash_entry(b"entry");
-        state.log_hash()
+        state.log_hash().value()
     };
-    assert_eq!([state_at_level_9(), state_at_level_10()].map(hash_behind), [0, 0xb0c2_fb7b_44da_e250]);
+    assert_eq!([state_at_level_9(), state_at_level_10()].map(hash_behind), [0, 0xa8b7_ca76_9a13_4481]);
 }
 
 fn state_with_running_time() -> State {
