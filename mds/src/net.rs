@@ -20,12 +20,15 @@
 //!   peer. It ends when the follower's node loses its rights.
 
 mod relays;
+mod withheld;
 
 use self::relays::Relays;
+use self::withheld::Withheld;
 use crate::master::cluster::access::{Caller, Sender};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 use wire::auth::{Credentials, Member, PasswordDigest};
 use wire::cs_api::CsCommand;
@@ -197,6 +200,7 @@ pub struct Net {
     /// What this server relays to the master, and those of `conns` that others relay to this one.
     relays: Relays,
     relayed: BTreeMap<ConnId, Via>,
+    withheld: Withheld,
     /// When a line, or an attempt to open one, last failed.
     line_lost_at: Timestamp,
     rules: Rules,
@@ -855,6 +859,21 @@ impl Net {
 
     pub fn send(&self, conn: ConnId, frame: &Frame, io: &mut dyn Io) {
         io.send(conn, frame.encode());
+    }
+
+    /// Sends an answer or a note to a client or tool, as soon as [`Net::withhold`] allows.
+    pub fn send_to_client(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) {
+        self.withheld.send(conn, frame.into_raw(), io);
+    }
+
+    /// Lets clients and tools hear nothing that has followed one of these entries, which end with the last applied one.
+    pub fn withhold(&mut self, entries: Range<u64>, io: &mut dyn Io) {
+        self.withheld.set(entries, io);
+    }
+
+    /// Since when a client or tool waits for that.
+    pub fn withheld_since(&self) -> Option<Timestamp> {
+        self.withheld.since()
     }
 
     pub fn send_command(&mut self, conn: ConnId, frame: &Frame, io: &mut dyn Io) {

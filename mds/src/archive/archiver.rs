@@ -47,13 +47,13 @@ pub struct Archiver {
 }
 
 impl Archiver {
-    /// The first shard of a server has registered.
-    pub fn registered(&mut self, cs: CsId, conn: ConnId, ip: IpAddr, now: Timestamp) {
+    /// The first shard of a server has registered. `is_remote`: it is not on the master's host.
+    pub fn registered(&mut self, cs: CsId, conn: ConnId, ip: IpAddr, is_remote: bool, now: Timestamp) {
         if self.servers.is_empty() {
             self.first_came_at = now;
         }
         if self.servers.get(&cs).is_none_or(|holder| holder.conn() != conn) {
-            self.servers.insert(cs, Holder::new(conn, ip, now));
+            self.servers.insert(cs, Holder::new(conn, ip, is_remote, now));
             self.choose_at = now;
         }
     }
@@ -70,6 +70,29 @@ impl Archiver {
     /// archive, only deletions can make some.
     pub fn allows_deletions_of(&self, index: u64) -> bool {
         index <= self.archived || self.is_out_of_space
+    }
+
+    /// The last entry that would survive the master's host. `None` if no server on another host is going to get the next.
+    pub fn stored_remotely(&self, now: Timestamp) -> Option<u64> {
+        let unchosen = self.chosen.is_empty().then(|| self.servers.keys()).into_iter().flatten();
+        let possible = self.chosen.iter().chain(&self.active).chain(unchosen);
+        let holders = possible.filter_map(|cs| self.servers.get(cs));
+        holders
+            .filter(|holder| holder.is_remote() && !holder.is_failing(now))
+            .map(|holder| holder.current().map_or(0, |head| head.last_index))
+            .max()
+    }
+
+    /// Sends the log to the holders on other hosts at once.
+    pub fn hurry(&mut self, source: Source<'_>, io: &mut dyn Io) -> Commands {
+        let remote: Vec<CsId> =
+            self.active.iter().copied().filter(|cs| self.servers[cs].is_remote()).collect();
+        let goal = self.goal(source);
+        let hurry = |cs| {
+            self.servers.get_mut(&cs)?.hurry(io.now());
+            self.advance(cs, goal, source, io)
+        };
+        remote.into_iter().filter_map(hurry).collect()
     }
 
     /// The entries behind this one must stay in the master's memory.

@@ -51,7 +51,9 @@ impl Source<'_> {
         let claim = match () {
             () if head.history != self.history => return Comparison::Unrelated,
             () if head.last_index > self.state.applied() => Comparison::Ahead,
-            () if has_other_term || self.hashes.agree(head, self.state) == Some(false) => Comparison::Branched,
+            () if has_other_term || self.hashes.agree(head, self.state) == Some(false) => {
+                Comparison::Branched
+            }
             () => return Comparison::Contained,
         };
         if self.is_authentic(head) { claim } else { Comparison::Unproven }

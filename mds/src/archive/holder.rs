@@ -39,6 +39,8 @@ pub(super) struct Goal {
 pub(super) struct Holder {
     conn: ConnId,
     ip: IpAddr,
+    /// It is not on the master's host.
+    is_remote: bool,
     /// `None` until it has answered, and after a failure.
     slots: Option<[SlotContents; SLOTS]>,
     /// The generation that is complete and gets the log, and the one whose snapshot is being sent.
@@ -60,10 +62,11 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    pub fn new(conn: ConnId, ip: IpAddr, now: Timestamp) -> Holder {
+    pub fn new(conn: ConnId, ip: IpAddr, is_remote: bool, now: Timestamp) -> Holder {
         Holder {
             conn,
             ip,
+            is_remote,
             slots: None,
             current: None,
             next: None,
@@ -84,6 +87,15 @@ impl Holder {
 
     pub fn ip(&self) -> IpAddr {
         self.ip
+    }
+
+    pub fn is_remote(&self) -> bool {
+        self.is_remote
+    }
+
+    /// The next write of the log gathers no more changes.
+    pub fn hurry(&mut self, now: Timestamp) {
+        self.log_due = now;
     }
 
     /// Its first answer is still to come.

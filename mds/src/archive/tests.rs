@@ -22,6 +22,7 @@ use wire::rights::{Rights, Roles};
 use wire::{ClientId, ClusterId, CsId, FeatureLevel, NodeId, ROOT, Status};
 
 const HISTORY: ClusterId = ClusterId([2; 16]);
+const MASTERS_HOST: u8 = 1;
 const TICK: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
@@ -126,7 +127,13 @@ impl Site {
         let location = format!("room.row.{}", host / 10);
         self.views.insert(cs, CsView { cs, host_id: [host; 16], location, ..CsView::default() });
         self.servers.insert(cs, Server::default());
-        self.archiver.registered(cs, ConnId(cs.0.into()), [10, 0, 0, host].into(), self.io.now());
+        self.archiver.registered(
+            cs,
+            ConnId(cs.0.into()),
+            [10, 0, 0, host].into(),
+            host != MASTERS_HOST,
+            self.io.now(),
+        );
     }
 
     fn commit(&mut self, command: Command) {
@@ -150,7 +157,7 @@ impl Site {
         (self.term, self.archiver) = (self.term + 1, Archiver::default());
         for view in self.views.values() {
             let (conn, ip) = (ConnId(view.cs.0.into()), [10, 0, 0, view.host_id[0]].into());
-            self.archiver.registered(view.cs, conn, ip, self.io.now());
+            self.archiver.registered(view.cs, conn, ip, view.host_id[0] != MASTERS_HOST, self.io.now());
         }
     }
 
@@ -293,6 +300,23 @@ fn an_entry_is_archived_when_two_hosts_have_it() {
     assert!(site.is_archived() && stat.lag_ms == 0 && stat.failing == [CsId(3)], "{stat:?}");
     assert_eq!(stat.holders, [CsId(1), CsId(2)]);
     assert_eq!(site.archiver.needs_log_behind(site.io.now()), Some(site.state.applied()));
+}
+
+#[test]
+fn only_a_working_holder_on_another_host_keeps_an_entry_safe_from_the_loss_of_the_masters() {
+    let mut site = Site::new(&[MASTERS_HOST; 3]);
+    let stored = |site: &Site| site.archiver.stored_remotely(site.io.now());
+    site.run(2);
+    assert_eq!(stored(&site), None);
+    site.add_server(2);
+    site.run(2);
+    let before = site.state.applied();
+    site.server(4).hangs = true;
+    site.make_directories(1);
+    site.run(1);
+    assert_eq!(stored(&site), Some(before));
+    site.run(10);
+    assert_eq!(stored(&site), None);
 }
 
 #[test]

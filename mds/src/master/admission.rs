@@ -14,9 +14,11 @@ use super::files::{holds, keys, properties};
 use super::waiting::Deadline;
 use crate::server::{Context, Requester};
 use crate::state::{Refusal, queries};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::mds_api::{
-    ClientNote, FenceRequest, KeyStep, LeaseMode, MdsRequest, Severity, SnapshotRequest, VolumeRequest,
+    ClientNote, FenceRequest, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity, SnapshotRequest,
+    VolumeRequest,
 };
 use wire::{ClientId, FileId, LeaseId, Status};
 
@@ -33,6 +35,8 @@ pub type Verdict = Result<(), Stop>;
 pub enum Stop {
     Wait(Wait),
     Refuse(Refusal),
+    /// It was carried out for this session already, with this answer.
+    Repeat(ClientId, Box<MdsReply>),
 }
 
 /// What a request waits for.
@@ -46,6 +50,10 @@ pub enum Wait {
         file: FileId,
         within: Duration,
     },
+    /// Its first attempt is applied.
+    Entry,
+    /// The end of the rollback that its first attempt has begun.
+    Rollback,
     /// The chunk servers find this new master.
     Servers,
     Tick,
@@ -102,6 +110,9 @@ impl Master {
         // Rights precede all that looks at a file, so that no refusal tells of files outside the sender's subtree.
         upgrade::check_level(request, cx)?;
         let by_rights = sender.admit(state, request);
+        if by_rights.is_ok() {
+            self.check_repetition(requester.head.request, request, cx)?;
+        }
         check_copied_volumes(request, &by_rights, deadline, cx)?;
         by_rights?;
         self.fence_requests.admit(requester.conn, request, state)?;
@@ -127,6 +138,25 @@ impl Master {
 
         // Last, because a writer's queue position is granted for the next log entry.
         self.check_holders(request, deadline, cx)
+    }
+
+    /// A client takes a change that later ones overtake for not carried out, and lets them displace its answer. So a
+    /// repetition of one that was carried out must not wait for anything else.
+    fn check_repetition(&self, number: u64, request: &mut MdsRequest, cx: &Context<'_>) -> Verdict {
+        let Some(client) = request.permission().session.filter(|client| *client != ClientId(0)) else {
+            return Ok(());
+        };
+        if on(Mutant::RepetitionsWait) {
+            return Ok(());
+        }
+        if cx.state.snapshots().request_of_rollback() == Some((client, number)) {
+            return wait(Wait::Rollback);
+        }
+        match cx.state.leases().answer_to(client, number) {
+            Some(reply) => Err(Stop::Repeat(client, Box::new(reply))),
+            None if self.waiting.is_in_log(client, number) => wait(Wait::Entry),
+            None => Ok(()),
+        }
     }
 
     fn check_barriers(&self, request: &mut MdsRequest, cx: &Context<'_>) -> Verdict {

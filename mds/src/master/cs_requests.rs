@@ -238,7 +238,7 @@ impl Master {
         };
         cx.net.serves_shard(requester.conn);
         self.inventory.expect_reports(now);
-        self.archive.registered(r, requester.conn, now);
+        self.archive.registered(r, requester.conn, &self.registry, cx);
         self.announce(r.cs, Change::Session, cx);
         match self.registry.phase(cx).awaits_servers() {
             true => self.coding.meet_server(r.cs),

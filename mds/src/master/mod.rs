@@ -134,7 +134,12 @@ impl Master {
     }
 
     fn phase(&self, cx: &Context<'_>) -> Phase {
-        if self.ready && !self.log_check.holds() { self.registry.phase(cx) } else { Phase::STARTING }
+        if self.serves() { self.registry.phase(cx) } else { Phase::STARTING }
+    }
+
+    /// [`Phase::serves`], for a caller without a context.
+    pub fn serves(&self) -> bool {
+        self.ready && !self.log_check.holds()
     }
 
     /// Whether the state holds all that earlier masters committed.
@@ -234,6 +239,7 @@ impl Master {
     /// Sends everybody who waits to the next master.
     pub fn step_down(mut self, cx: &mut Context<'_>) {
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master_no_more");
+        cx.net.withhold(0..0, cx.io);
         for waiter in cx.proposals.drain() {
             cx.refuse_waiter(waiter);
         }
@@ -308,6 +314,9 @@ impl Master {
     pub fn disconnected(&mut self, conn: ConnId, peer: Peer, cx: &mut Context<'_>) {
         self.sessions.disconnected(conn);
         self.waiting.disconnected(conn);
+        if let Peer::Client { client, .. } = peer {
+            self.waiting.expect_repetitions(client, cx.proposals.requests_from(conn));
+        }
         self.log_check.disconnected(conn);
         if self.log_check.is_searching() {
             self.waiting.drop_early(conn);

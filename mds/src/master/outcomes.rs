@@ -5,7 +5,7 @@ use super::chunks::sets::Group;
 use super::chunks::{allocation, forks};
 use super::clients::{delegations, leases};
 use super::servers::changes::Change;
-use crate::server::{Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
 use std::collections::BTreeMap;
@@ -33,6 +33,13 @@ impl Master {
         }
     }
 
+    /// Sends the log to the archive at once if answers wait for that, and lets those go that it has reached.
+    pub fn hurry_archive(&mut self, cx: &mut Context<'_>) {
+        if self.archive.guards_answers() && self.phase(cx).may_change_chunks() {
+            self.archive.hurry(cx);
+        }
+    }
+
     /// The quorum can't take more: the requesters try again.
     fn sets_refused(&mut self, cx: &mut Context<'_>) {
         self.repair.changes_lost(cx.state);
@@ -49,6 +56,7 @@ impl Master {
         if cx.state.is_below_oldest_level() {
             return; // Nobody waits yet, and the master reads the whole state when it is ready.
         }
+        self.archive.withhold_answers(cx);
         let waiter = self.freezes.waiter_for(waiter, &outcome, cx);
         if let Reply::Wire(MdsReply::Session { client, .. }) = &outcome.reply {
             let conn = match &waiter {
@@ -111,8 +119,25 @@ impl Master {
             let parked = self.waiting.take_parked_for(file);
             self.retry(parked, cx);
         }
+        let repetitions = self.waiting.take_parked_for_entry(index);
+        self.retry(repetitions, cx);
         self.advance_freezes(super::files::freezes::Occasion::Entry, cx);
         self.follow_schedules(cx);
+    }
+
+    /// Gives a repeated change its first answer.
+    pub(super) fn answer_again(
+        &mut self,
+        requester: Requester,
+        client: ClientId,
+        reply: MdsReply,
+        cx: &mut Context<'_>,
+    ) {
+        self.sessions.heard(client, requester.conn, cx.now());
+        if let MdsReply::Opened { attr, .. } | MdsReply::Created { attr, lease: Some(_), .. } = &reply {
+            self.limits.tell((client, requester.conn), &[attr.file], cx);
+        }
+        self.answer(Waiter::Client(requester), Reply::Wire(reply), cx);
     }
 
     fn answer(&mut self, waiter: Waiter, reply: Reply, cx: &mut Context<'_>) {

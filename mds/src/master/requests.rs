@@ -48,11 +48,14 @@ impl Master {
         match self.admit(requester, &mut request, deadline, cx) {
             Ok(()) => self.dispatch_admitted(requester, request, deadline, cx),
             Err(Stop::Refuse(Refusal { status, detail })) => cx.refuse(requester, status, detail),
+            Err(Stop::Repeat(client, reply)) => self.answer_again(requester, client, *reply, cx),
             Err(Stop::Wait(wait)) => match wait {
                 Wait::Barrier { top } => self.freezes.hold(top, requester, request, deadline),
                 Wait::File { file, within } => {
                     self.waiting.park(requester, request, deadline, within, Awaits::File(file), cx)
                 }
+                Wait::Entry => self.waiting.park(requester, request, deadline, LONG_WORK, Awaits::Entry, cx),
+                Wait::Rollback => self.freezes.await_rollback(requester),
                 Wait::Servers => self.await_servers(requester, request, deadline, cx),
                 Wait::Tick => self.await_tick(requester, request, deadline, cx),
             },
@@ -535,9 +538,8 @@ impl Master {
         cx: &mut Context<'_>,
     ) {
         self.sessions.heard(client, requester.conn, cx.now());
-        if (delegations::is_about_to_move(directory, &self.waiting, cx.state)
-            || self.freezes.forbids_delegation(directory, cx.state))
-            && !cx.state.leases().was_answered(client, requester.head.request)
+        if delegations::is_about_to_move(directory, &self.waiting, cx.state)
+            || self.freezes.forbids_delegation(directory, cx.state)
         {
             return cx.refuse(
                 requester,

@@ -2,10 +2,11 @@
 
 use crate::server::{Context, Requester};
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::cs_api::CsRequest;
 use wire::mds_api::MdsRequest;
-use wire::{ChunkId, FileId};
+use wire::{ChunkId, ClientId, FileId};
 
 /// How many requests may wait for a new master to be ready; more are refused.
 const MAX_EARLY: usize = 10_000;
@@ -49,6 +50,8 @@ pub enum Awaits {
     Peers,
     /// The same, or that others give back this file or directory.
     File(FileId),
+    /// That the log entry of its first attempt is applied.
+    Entry,
     /// Only the tick. Each try does a part of a long task, and hundreds of shards can come or go at once.
     Tick,
 }
@@ -66,6 +69,8 @@ pub struct Waiting {
     parked: Vec<Parked>,
     /// What waits until this master is ready. Reports of damage wait until it also knows which chunk servers are up.
     early: Vec<(Requester, Request)>,
+    /// The requests in the log whose connections have ended: the index of the entry by the session and the request's number.
+    unanswered: BTreeMap<(ClientId, u64), u64>,
 }
 
 impl Waiting {
@@ -101,6 +106,24 @@ impl Waiting {
     /// Takes the requests that wait for this file or directory.
     pub fn take_parked_for(&mut self, file: FileId) -> Vec<Parked> {
         self.parked.extract_if(.., |parked| parked.awaits == Awaits::File(file)).collect()
+    }
+
+    /// These requests, with the indexes of their entries, will come again on another connection.
+    pub fn expect_repetitions(&mut self, client: ClientId, requests: impl Iterator<Item = (u64, u64)>) {
+        self.unanswered.extend(requests.map(|(request, index)| ((client, request), index)));
+    }
+
+    /// Whether an earlier attempt of this request is in the log, and not applied yet.
+    pub fn is_in_log(&self, client: ClientId, request: u64) -> bool {
+        self.unanswered.contains_key(&(client, request))
+    }
+
+    /// An entry was applied. Takes the repetitions that may have waited for it.
+    pub fn take_parked_for_entry(&mut self, index: u64) -> Vec<Parked> {
+        if self.unanswered.extract_if(.., |_, at| *at <= index).count() == 0 {
+            return Vec::new();
+        }
+        self.parked.extract_if(.., |parked| parked.awaits == Awaits::Entry).collect()
     }
 
     pub fn takes_early(&self) -> bool {

@@ -308,7 +308,11 @@ impl Context<'_> {
             return self.refuse(requester, Status::InvalidArgument, detail);
         }
         self.times.ended(requester.conn, &requester.head, reply.status, self.io.now());
-        self.net.send(requester.conn, &Frame::new(reply, meta, Buf::empty()), self.io);
+        let frame = Frame::new(reply, meta, Buf::empty());
+        match reply.kind {
+            Kind::CsReply => self.net.send(requester.conn, &frame, self.io),
+            _ => self.net.send_to_client(requester.conn, frame, self.io),
+        }
     }
 
     pub fn command_cs(&mut self, conn: ConnId, command: &CsCommand) {

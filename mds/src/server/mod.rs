@@ -64,6 +64,8 @@ const ROWS_PER_KEPT_ENTRY: u64 = 256;
 const STOOD_STILL: Duration = Duration::from_secs(1);
 /// Pause after a snapshot file could not be written.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
+/// The status of the raft frames of a master that does not serve yet. Its successor has to check the log too.
+const UNCHECKED_STATUS: Status = Status::NotReady;
 
 pub struct Server {
     config: MdsConfig,
@@ -440,6 +442,7 @@ impl Server {
         let applied = self.applied;
         if let (Some(master), mut cx) = self.with_context(io) {
             master.serve_reads(applied, &mut cx);
+            master.hurry_archive(&mut cx);
             if let Some(reason) = master.take_outdated() {
                 self.stop_as_outdated(&reason, io);
             }
@@ -536,14 +539,21 @@ impl Server {
         Ok(())
     }
 
+    /// Whether this server is the master, and has checked its log or had no need to.
+    fn serves(&self) -> bool {
+        self.master.as_ref().is_some_and(|master| master.term() == self.consensus.term() && master.serves())
+    }
+
     fn send_raft(&mut self, messages: Vec<Message>, io: &mut dyn Io) {
+        let status = if self.consensus.is_leader() && !self.serves() { UNCHECKED_STATUS } else { Status::Ok };
+        let head = Head { status, ..Head::new(Kind::Raft, 0) };
         for message in messages {
             let to = MdsId(message.to);
             let sent = if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(to, message, io)
             } else {
                 let meta = codec::encode_message(&message);
-                self.net.send_to(to, &Frame::new(Head::new(Kind::Raft, 0), &meta, Buf::empty()), io)
+                self.net.send_to(to, &Frame::new(head, &meta, Buf::empty()), io)
             };
             if !sent {
                 self.consensus.report_unreachable(to);
@@ -827,9 +837,12 @@ impl Server {
         self.peer_heard = io.now();
         let term = message.term;
         self.step(from, message);
-        // A master proposes a command when it takes office. Before that it records at most a change of the servers.
-        let is_led = self.consensus.is_leader() || self.consensus.leader() == Some(from);
-        if is_led
+        let is_served = match self.consensus.is_leader() {
+            true => self.serves(),
+            false => self.consensus.leader() == Some(from) && frame.head.status != UNCHECKED_STATUS,
+        };
+        // A follower's log counts as checked once it has a command of that master.
+        if is_served
             && term == self.consensus.term()
             && self.consensus.term_of(self.state.applied()) == Some(term)
         {

@@ -5,6 +5,7 @@ use super::authors::Resizes;
 use super::batch::OpenBatch;
 use crate::master::servers::registry::Registration;
 use crate::raft::consensus::LogPosition;
+use shards::ConnId;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Who is answered when a proposal has been applied.
@@ -46,6 +47,16 @@ impl Proposals {
 
     pub fn contains(&self, index: u64) -> bool {
         self.entries.contains_key(&index)
+    }
+
+    /// The numbers of the requests that came on this connection, each with the index of its entry.
+    pub fn requests_from(&self, conn: ConnId) -> impl Iterator<Item = (u64, u64)> {
+        self.entries.iter().flat_map(move |(index, (_, waiters))| {
+            waiters.iter().filter_map(move |waiter| match waiter {
+                Waiter::Client(requester) if requester.conn == conn => Some((requester.head.request, *index)),
+                _ => None,
+            })
+        })
     }
 
     pub fn has_batch_in_flight(&self) -> bool {

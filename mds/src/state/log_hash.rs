@@ -20,7 +20,8 @@ impl LogHash {
     /// Adds an entry with commands.
     pub(super) fn add(&mut self, index: u64, entry: &[u8]) {
         // Each step is a permutation, so a difference stays.
-        self.running = (self.running.rotate_left(13) ^ wire::crc(entry)).wrapping_mul(0x9e37_79b1) ^ index as u32;
+        self.running =
+            (self.running.rotate_left(13) ^ wire::crc(entry)).wrapping_mul(0x9e37_79b1) ^ index as u32;
         if self.is_empty() || index != self.last_index + 1 {
             self.eras.drain(..self.eras.len().saturating_sub(MAX_ERAS - 1));
             self.eras.push((index, self.running));
@@ -54,7 +55,8 @@ mod tests {
             hash.add(index, b"entry");
             hash.value()
         };
-        let values: Vec<u64> = (0..=MAX_ERAS as u64).flat_map(|era| [3 * era + 1, 3 * era + 2]).map(&mut add).collect();
+        let values: Vec<u64> =
+            (0..=MAX_ERAS as u64).flat_map(|era| [3 * era + 1, 3 * era + 2]).map(&mut add).collect();
         assert_eq!(hash.shares_era(2, values[1]), None);
         // Entry 6 is raft's own, and has the hash of the one before.
         let shared = [4, 5, 6, 7].map(|index| hash.shares_era(index, values[3]));

@@ -93,8 +93,8 @@ pub use verify::Violation;
 pub(crate) use {chunks::AbandonedChunk, chunks::Outgrown, command::COMMAND_VERSION, verify::Part};
 
 use format::{Counters, Layout, Small, state_from_head};
-use namespace::{Body, Inode};
 use log_hash::LogHash;
+use namespace::{Body, Inode};
 use verify::verify_state;
 use wire::level::Feature;
 use wire::mds_api::{FileAttr, MdsRequest};

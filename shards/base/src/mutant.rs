@@ -259,6 +259,8 @@ pub enum Mutant {
     HideLostGroups,
     /// The master has chunks deleted before the entry that frees them is archived.
     DeleteBeforeArchived,
+    /// The only metadata server answers a change before another host has it.
+    AnswerBeforeArchived,
     /// The archive lacks some entries of the log.
     ArchiveSkipsEntries,
     /// After a cold start, the master serves before it has compared its log with the archive.
@@ -317,6 +319,8 @@ pub enum Mutant {
     ExpiryIgnoresSilentServers,
     /// A client sends and repeats changes without regard to how many answers the master remembers.
     ChangesOutrunAnswers,
+    /// The master lets a repetition wait like a new change, although it has carried that out.
+    RepetitionsWait,
     /// A fenced host gets new sessions.
     FencedHostOpensSessions,
     /// A master that was suspended answers chunk servers before the quorum has confirmed it.

@@ -112,13 +112,13 @@ fn contents(name: &str) -> Vec<u8> {
 
 impl Site {
     fn new(seed: u64) -> Result<Site, String> {
-        Site::with_servers(seed, 5)
+        Site::with_servers(seed, 3, 5)
     }
 
-    fn with_servers(seed: u64, servers: usize) -> Result<Site, String> {
+    fn with_servers(seed: u64, mds: usize, servers: usize) -> Result<Site, String> {
         let options = Options::default();
         let mut shape = Plan::of_seed(1, options.chaos).shape;
-        (shape.mds, shape.cs, shape.shards) = (3, servers, 1 + seed as u16 % 2);
+        (shape.mds, shape.cs, shape.shards) = (mds, servers, 1 + seed as u16 % 2);
         (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
         let mut cluster = Cluster::new(seed, &shape, &options);
         cluster.set_up_servers()?;
@@ -160,6 +160,12 @@ impl Site {
     fn fault(&mut self, n: usize, effect: FaultEffect) {
         let rule = FaultRule::next(FaultOn::Write, "/archive", effect).times(u32::MAX);
         self.cluster.world.disk(self.cluster.cs[n].hosts[0]).fault(rule);
+    }
+
+    fn clear_faults(&mut self) {
+        for n in 0..self.cluster.cs.len() {
+            self.cluster.world.disk(self.cluster.cs[n].hosts[0]).clear_faults();
+        }
     }
 
     fn some_holder(&mut self) -> Result<usize, String> {
@@ -211,6 +217,10 @@ impl Site {
                 HEADS_BYTES as u64 + self.rng.below(head.bytes / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
             self.cluster.world.disk(self.cluster.cs[damaged].hosts[0]).flip_bit(&path, at + 20, 1);
         }
+        self.restore(base, safe_until)
+    }
+
+    fn restore(&mut self, base: Option<MetadataCopy>, safe_until: Timestamp) -> Result<(), String> {
         self.cluster.run_for(OUTAGE)?;
         let fetched = self.cluster.fetch(base)?;
         let copy = fetched.copy.ok_or_else(|| format!("no archive: {:?}", fetched.unusable))?;
@@ -285,6 +295,40 @@ pub fn quorum_is_destroyed(seed: u64) -> Result<(), String> {
     if second.is_some() || seed % 2 == 0 {
         site.lose_quorum(second, site.last_second())?;
     }
+    site.finish()
+}
+
+/// The only metadata server is destroyed in the moment after an answer, which costs no answered change. Before that it has
+/// restarted, or the disk of one holder has begun to hang, or those of all have hung for a while without stopping the clients.
+pub fn only_mds_is_destroyed(seed: u64) -> Result<(), String> {
+    let mut site = Site::with_servers(seed, 1, 4)?;
+    site.work_for(1000)?;
+    match seed / 2 % 4 {
+        0 => {}
+        1 => {
+            site.cluster.crash_quorum();
+            site.cluster.start(Place::Mds(0));
+        }
+        2 => {
+            let holder = site.some_holder()?;
+            site.fault(holder, FaultEffect::Stall(Duration::from_secs(5)));
+        }
+        _ => {
+            let (stall, began) = (Duration::from_secs(8), site.cluster.world.now());
+            site.cluster.holders().into_iter().for_each(|n| site.fault(n, FaultEffect::Stall(stall)));
+            (0..5).try_for_each(|_| site.create())?;
+            if site.cluster.world.now().since(began) > stall / 2 {
+                return Err("clients wait for an archive that hangs".into());
+            }
+            site.clear_faults();
+            site.cluster.run_for(stall)?;
+        }
+    }
+    if seed % 2 == 0 { site.create() } else { site.remove() }?;
+    let safe_until = site.cluster.world.now();
+    site.cluster.crash_quorum();
+    site.clear_faults();
+    site.restore(None, safe_until)?;
     site.finish()
 }
 

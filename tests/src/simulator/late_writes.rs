@@ -6,6 +6,7 @@ use super::plan::Place::{Client, Cs, Mds};
 use super::stage::{BLOCKS, SERVERS, Stage};
 use client::{Call, WriteHow};
 use shards::sim::{CrashKind, FaultOn, Weather};
+use std::time::Duration;
 use wire::ROOT;
 use wire::mds_api::{LeaseMode, MdsRequest};
 
@@ -236,5 +237,35 @@ pub fn answers_to_many_changes_are_lost(seed: u64) -> Result<(), String> {
     match results.try_iter().filter(Result::is_ok).count() {
         CHANGES => stage.finish(),
         made => Err(format!("only {made} of {CHANGES} new directories were reported as made")),
+    }
+}
+
+/// The answer to a change is lost with the master, and a host that has since been delegated the directory dies. The repetition
+/// must not wait for that host, because later changes would displace its answer meanwhile.
+pub fn repetition_meets_a_delegation(seed: u64) -> Result<(), String> {
+    let Stage { mut cluster, .. } = Stage::with_all_chunks(seed)?;
+    cluster.configure("mds.lease.timeout", 30_000)?;
+    let (admin, holder) = (cluster.admin, cluster.clients[0]);
+    let parent = mkdir(&mut cluster, admin, "shared")?;
+    cluster.run_for(Duration::from_secs(1))?;
+    let master = cluster.master().ok_or("no master")?;
+    let (from, to) = (cluster.ip(Mds(master)), cluster.admin_ip());
+    cluster.world.cut_one_way(from, to);
+    let (tell, result) = std::sync::mpsc::channel();
+    let (kind, name, target) = (wire::mds_api::FileKind::Directory, "once".into(), String::new());
+    let done = Box::new(move |result| drop(tell.send(result)));
+    let make = Call::Make { parent, name, kind, mode: 0o755, uid: 0, gid: 0, target, done };
+    cluster.world.message::<client::ClientCore>(admin, make);
+    cluster.run_for(Duration::from_millis(50))?;
+    for name in (0..12).map(|n| n.to_string()) {
+        cluster.client_does(holder, "create", |done| create(parent, name, true, done))?;
+    }
+    cluster.crash(Client(0), CrashKind::Power);
+    cluster.restart_master()?;
+    cluster.world.heal_all();
+    cluster.run_for(Duration::from_secs(10))?;
+    match result.try_recv() {
+        Ok(made) => made.map(drop).map_err(|why| format!("the repetition has failed: {why}")),
+        Err(_) => Err("the repetition of a change that was carried out waits".into()),
     }
 }

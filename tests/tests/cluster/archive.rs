@@ -179,3 +179,24 @@ fn a_host_without_a_key_restores_from_a_directory_with_the_newest_password() {
     let _restored = Running::start("pstorage-mdsd", &["-r", &target, "--etc", &etc]);
     b.admin(&["recovery", "--finish"]).ok();
 }
+
+/// The other address stands for another host.
+#[test]
+fn the_only_metadata_server_is_destroyed_and_no_answered_change_is_lost() {
+    let mut b = Bare::at("only-mds", "127.0.0.2").start();
+    let _cs = b.start_cs();
+    let (mds, addr) = (b.dir.path("mds"), address_of(&b.dir.path("mds")));
+    wait_until("the first generation", LONG, || heads(&b.dir.path("cs")).len() == 1);
+    let names: Vec<String> = (0..20).map(|n| format!("/vm{n}.img")).collect();
+    for name in &names {
+        b.admin(&["volume", "create", name, "1M"]).ok();
+    }
+    b.mds = None;
+    fs::remove_dir_all(&mds).unwrap();
+    b.admin(&["restore-metadata", "--from-chunk-servers", "-r", &mds, "-a", &addr]).ok();
+    shrink_journal(&mds);
+    let b = b.start();
+    b.admin(&["recovery", "--finish"]).ok();
+    let listed = b.admin(&["volume", "list"]);
+    assert!(names.iter().all(|name| listed.ok().contains(name)), "{}", listed.text);
+}

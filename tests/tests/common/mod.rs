@@ -210,12 +210,15 @@ pub struct Bare {
 
 impl Bare {
     pub fn new(name: &str) -> Bare {
+        Bare::at(name, "127.0.0.1")
+    }
+
+    pub fn at(name: &str, ip: &str) -> Bare {
         let (dir, port) = (Dir::new(name), free_ports());
         // `report.rs` looks for this word.
         fs::write(dir.path("password"), "plant-Password-of-the-cluster\n").expect("written");
         let bare = Bare { dir, port, mds: None };
-        let (addr, mds, password) =
-            (format!("127.0.0.1:{port}"), bare.dir.path("mds"), bare.dir.path("password"));
+        let (addr, mds, password) = (format!("{ip}:{port}"), bare.dir.path("mds"), bare.dir.path("password"));
         bare.admin(&["make-mds", "-I", "-a", &addr, "-r", &mds, "--password-file", &password]).ok();
         shrink_journal(&mds);
         bare

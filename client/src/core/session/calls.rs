@@ -112,10 +112,9 @@ impl MdsCall {
         }
     }
 
-    /// An earlier master may have carried out a repetition, and programs were told that the names of an `Enter` exist. So
-    /// neither may leave the window.
+    /// Programs were told that the names of an `Enter` exist, so it may not leave the window.
     fn hold(&self) -> Option<Hold> {
-        let must_stay = self.is_repetition || matches!(self.request, MdsRequest::Enter { .. });
+        let must_stay = matches!(self.request, MdsRequest::Enter { .. });
         (!is_idempotent(&self.request)).then_some(if must_stay {
             Hold::UntilAnswered
         } else {
@@ -280,6 +279,7 @@ impl MdsCalls {
             if call.execution == Execution::NotBefore {
                 call.execution = Execution::Possible;
             }
+            // The master may have carried it out since it was overtaken.
             if let Some((rank, hold)) = call.rank.zip(call.hold()) {
                 self.window.hold(rank, hold);
             }

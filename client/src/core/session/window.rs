@@ -5,7 +5,7 @@
 //! waits.
 //!
 //! The master may delay a change for a minute, or until this client has sent a later one. But it answers in the order of its
-//! log. So a change that a later one has overtaken is probably not carried out yet, and gives up its hold.
+//! log, and a repetition of what it has carried out at once. So a change that a later one has overtaken is probably not carried out yet, and gives up its hold.
 
 use shards::mutant::{Mutant, on};
 use std::collections::BTreeSet;

@@ -163,6 +163,16 @@ fn unsent(rig: &Rig) -> usize {
     rig.core.session.calls().filter(|call| call.sent().is_none()).count()
 }
 
+/// So many changes are sent at once, and succeed.
+fn overtake(rig: &mut Rig, changes: usize) {
+    for _ in 0..changes {
+        unlink(rig);
+        assert_eq!(unsent(rig), 0);
+        let number = rig.last_request();
+        confirm(rig, number);
+    }
+}
+
 #[test]
 fn a_change_waits_while_its_answer_would_displace_one_that_has_not_arrived() {
     let mut rig = Rig::in_session(10);
@@ -172,10 +182,34 @@ fn a_change_waits_while_its_answer_would_displace_one_that_has_not_arrived() {
     break_connection(&mut rig);
     rig.open_session(1, 10);
     let numbers = rig.core.session.numbers();
-    confirm(&mut rig, numbers[1]);
-    assert_eq!(unsent(&rig), 2, "the last master may have carried out the first one");
+    assert_eq!(unsent(&rig), 2, "the last master may have carried out the first ones");
     confirm(&mut rig, numbers[0]);
-    assert_eq!(unsent(&rig), 0);
+    assert_eq!(unsent(&rig), 1);
+    confirm(&mut rig, numbers[2]);
+    assert_eq!(unsent(&rig), 0, "the master delays the second one, so it has not carried that out");
+}
+
+#[test]
+fn a_create_that_opens_an_existing_file_too_is_repeated_when_its_answer_is_forgotten() {
+    for (exclusive, outcome) in [(false, None), (true, Some(false))] {
+        let mut rig = Rig::in_session(10);
+        let delayed = rig.ask(MdsRequest::Create {
+            client: ClientId(1),
+            parent: FILE,
+            name: "a".into(),
+            kind: FileKind::File,
+            mode: 0,
+            uid: 0,
+            gid: 0,
+            symlink_target: String::new(),
+            exclusive,
+            open: true,
+        });
+        overtake(&mut rig, MOST_ANSWERS);
+        break_connection(&mut rig);
+        rig.open_session(1, 10);
+        assert_eq!((delayed.succeeded(), unsent(&rig)), (outcome, 0));
+    }
 }
 
 #[test]
@@ -183,12 +217,7 @@ fn a_change_that_the_master_delays_stops_no_others_and_is_repeated_only_while_it
     for (later, outcome) in [(MOST_ANSWERS - 1, None), (MOST_ANSWERS, Some(false))] {
         let mut rig = Rig::in_session(10);
         let delayed = unlink(&mut rig);
-        for _ in 0..later {
-            unlink(&mut rig);
-            assert_eq!(unsent(&rig), 0);
-            let number = rig.last_request();
-            confirm(&mut rig, number);
-        }
+        overtake(&mut rig, later);
         break_connection(&mut rig);
         rig.open_session(1, 10);
         assert_eq!((delayed.succeeded(), unsent(&rig)), (outcome, 0));

@@ -23,7 +23,6 @@ impl Master {
         let OwnerRequest { client, file, action } = request;
         self.sessions.heard(client, requester.conn, cx.now());
         match action {
-            _ if cx.state.leases().was_answered(client, requester.head.request) => {}
             OwnerAction::Take(claim) => match self.admit_claim(requester, request, claim, deadline, cx) {
                 Some(claim) => request.action = OwnerAction::Take(claim),
                 None => return,

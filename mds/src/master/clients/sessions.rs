@@ -197,7 +197,7 @@ impl Sessions {
         if let Some(conn) = self.conn_of(client) {
             debug_assert!(cx.net.understands(conn, note), "{note:?} to an older peer");
             let head = cx.net.unasked(Kind::ClientNote);
-            cx.net.send(conn, &Frame::new(head, &wire::encode!(note), Buf::empty()), cx.io);
+            cx.net.send_to_client(conn, Frame::new(head, &wire::encode!(note), Buf::empty()), cx.io);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Connects [`crate::archive`] to the chunk servers, and holds deletions back until the entries that ask for them are
-//! archived: a recovery from the archive must find every chunk that its metadata names.
+//! archived: a recovery from the archive must find every chunk that its metadata names. The only metadata server of a cluster
+//! also holds its answers back, until another host has the entries before them.
 
 use crate::archive::{Archiver, Source};
 use crate::master::chunks::inventory;
@@ -10,9 +11,13 @@ use crate::state::{State, config};
 use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::collections::VecDeque;
+use std::time::Duration;
 use wire::archive::{ArchiveCommand, ArchiveReply, ArchiveStat};
 use wire::cs_api::CsCommand;
 use wire::{ChunkId, CsId, Frame, Head, Kind, ShardIndex};
+
+/// Answers wait no longer for a holder on another host.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Archiving {
@@ -21,6 +26,10 @@ pub struct Archiving {
     held: VecDeque<(u64, CsId, Vec<ChunkId>)>,
     /// The entry that the last repetition of deletions waits for.
     repeated_at: u64,
+    /// No other metadata server has the log, and a chunk server on another host can take it.
+    guards_answers: bool,
+    /// After a wait in vain, answers don't wait until another host has this entry.
+    given_up_at: u64,
 }
 
 pub(super) fn is_on(state: &State) -> bool {
@@ -36,9 +45,62 @@ pub(super) fn source<'a>(cx: &'a mut Context<'_>) -> (Source<'a>, &'a mut dyn Io
 }
 
 impl Archiving {
-    pub fn registered(&mut self, shard: &Registration, conn: ConnId, now: Timestamp) {
+    pub fn registered(
+        &mut self,
+        shard: &Registration,
+        conn: ConnId,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) {
         if shard.shard == ShardIndex(0) {
-            self.archiver.registered(shard.cs, conn, shard.addr.ip(), now);
+            // A server that listens at another address of this host still calls from the master's own.
+            let addrs = cx.net.addr_of(conn).into_iter().chain([shard.addr]);
+            let is_remote = addrs.map(|addr| addr.ip()).all(|ip| ip != cx.config.control.addr.ip());
+            self.archiver.registered(shard.cs, conn, shard.addr.ip(), is_remote, cx.now());
+            if is_remote && !self.guards_answers {
+                self.decide_on_answers(registry, cx);
+            }
+        }
+    }
+
+    fn decide_on_answers(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+        self.guards_answers = self.archiver.stored_remotely(cx.now()).is_some()
+            && cx.consensus.conf().voters.len() == 1
+            && is_on(cx.state)
+            && registry.phase(cx).may_change_chunks()
+            && !on(Mutant::AnswerBeforeArchived);
+        if !self.guards_answers {
+            cx.net.withhold(0..0, cx.io);
+        }
+    }
+
+    pub fn guards_answers(&self) -> bool {
+        self.guards_answers
+    }
+
+    /// Lets clients hear only of entries that would survive this host. To be called before an entry is answered.
+    pub fn withhold_answers(&mut self, cx: &mut Context<'_>) {
+        if !self.guards_answers {
+            return;
+        }
+        let (now, applied) = (cx.now(), cx.state.applied());
+        // The answers that keep sessions alive wait too.
+        let patience = || ANSWER_WITHIN.min(cx.state.cluster().believed_timeout() / 4);
+        if cx.net.withheld_since().is_some_and(|since| now.since(since) > patience()) {
+            tracing::warn!("archive_too_slow: changes are answered before another host has them");
+            self.given_up_at = applied;
+        }
+        let stored = self.archiver.stored_remotely(now).filter(|stored| *stored >= self.given_up_at);
+        cx.net.withhold(stored.map_or(0..0, |stored| stored + 1..applied + 1), cx.io);
+    }
+
+    /// To be called after every event while [`Archiving::guards_answers`] holds.
+    pub fn hurry(&mut self, cx: &mut Context<'_>) {
+        self.withhold_answers(cx);
+        if cx.net.withheld_since().is_some() {
+            let (source, io) = source(cx);
+            let commands = self.archiver.hurry(source, io);
+            send(commands, cx);
         }
     }
 
@@ -60,6 +122,7 @@ impl Archiving {
             let commands = self.archiver.tick(pool.servers(), in_grace, source, io);
             send(commands, cx);
         }
+        self.decide_on_answers(registry, cx);
         self.release(registry, cx);
     }
 

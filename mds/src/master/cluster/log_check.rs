@@ -22,15 +22,18 @@ use std::time::Duration;
 use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead};
 use wire::cs_api::CsRequest;
 use wire::mds_api::{AuditRequest, FenceRequest, HostRequest, MaintenanceRequest, MdsRequest, RightsRequest};
-use wire::{CsId, ShardIndex, Status};
+use wire::{CsId, Frame, Head, Kind, ShardIndex, Status};
 
 /// An election within this time after a master has served is a failover. No server is restored from a copy so quickly.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(5);
+/// A shard tries another way after 1.5 s of silence.
+const PING_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub struct LogCheck {
     is_failover: bool,
     search: Option<Search>,
+    ping_at: Timestamp,
     /// The connections that owe a list which the archiver has not asked for.
     asked: BTreeMap<ConnId, CsId>,
     /// Why the log seems outdated. It stays set once that is proved.
@@ -80,6 +83,15 @@ impl LogCheck {
     pub fn ask(&mut self, conn: ConnId, cs: CsId, shard: ShardIndex, cx: &mut Context<'_>) {
         if shard == ShardIndex(0) && self.asked.insert(conn, cs).is_none() {
             archive::send(vec![(conn, ArchiveCommand::List)], cx);
+        }
+    }
+
+    /// A shard whose registration waits would take a silent master for unreachable, and look for a relay.
+    fn ping_shards(&mut self, cx: &mut Context<'_>) {
+        if cx.now() >= self.ping_at {
+            self.ping_at = cx.now().after(PING_EVERY);
+            let ping = Frame::bare(Head::new(Kind::Ping, 0));
+            cx.net.cs_conns().into_iter().for_each(|conn| cx.net.send(conn, &ping, cx.io));
         }
     }
 
@@ -191,6 +203,7 @@ impl Master {
         if self.log_check.is_searching() {
             let parked = self.waiting.take_parked();
             self.retry(parked, cx);
+            self.log_check.ping_shards(cx);
         }
     }
 }

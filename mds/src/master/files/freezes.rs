@@ -453,6 +453,11 @@ impl Freezes {
         waiter
     }
 
+    /// The request that has begun the rollback in progress has come again.
+    pub fn await_rollback(&mut self, requester: Requester) {
+        self.rollback_requester = Some(requester);
+    }
+
     fn is_step_due(&mut self, state: &State, now: Timestamp) -> bool {
         if let Some(new) = state.snapshots().being_created().filter(|new| new.id != self.steps_from.0) {
             let has_paused =

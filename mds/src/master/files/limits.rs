@@ -451,7 +451,7 @@ impl LimitWatch {
         let plain = (!plain.is_empty()).then_some(ClientNote::Limits(plain));
         for note in plain.into_iter().chain((!others.is_empty()).then_some(ClientNote::AllLimits(others))) {
             let head = cx.net.unasked(Kind::ClientNote);
-            cx.net.send(conn, &Frame::new(head, &wire::encode!(&note), Buf::empty()), cx.io);
+            cx.net.send_to_client(conn, Frame::new(head, &wire::encode!(&note), Buf::empty()), cx.io);
         }
     }
 

@@ -25,10 +25,7 @@ impl Truncations {
     ) -> Option<FileId> {
         let &MdsRequest::SetAttr { client, file, ref change } = request else { return None };
         let size_bytes = change.size_bytes?;
-        // A repetition must not cut off what was written since.
-        if cx.state.leases().was_answered(client, requester.head.request)
-            || !queries::may_truncate(cx.state, client, file)
-        {
+        if !queries::may_truncate(cx.state, client, file) {
             return None;
         }
         if !self.steps.contains_key(&file) {

@@ -193,6 +193,14 @@ impl Leases {
         self.sessions.get(&client).is_some_and(|session| session.answers.contains_key(&request))
     }
 
+    /// That answer, unless it was maps of chunks, which are made anew.
+    pub fn answer_to(&self, client: ClientId, request: u64) -> Option<MdsReply> {
+        match self.remembered_answer(client, request)? {
+            Answer::Wire(reply) => Some(reply.clone().load()),
+            Answer::Maps => None,
+        }
+    }
+
     /// The name of a client's host, if it has told one.
     pub fn host_of(&self, client: ClientId) -> Option<&str> {
         self.sessions.get(&client).map(|session| &*session.host).filter(|host| !host.is_empty())

@@ -149,7 +149,7 @@ pub fn log_branches_off(seed: u64) -> Result<(), String> {
 /// After a cold start the cluster serves, although one, two or all holders are dead. A master that only takes over does not
 /// even need one chunk server.
 pub fn holders_are_dead(seed: u64) -> Result<(), String> {
-    let mut site = Site::with_servers(seed, 6)?;
+    let mut site = Site::with_servers(seed, 3, 6)?;
     site.work_and_rest(1000)?;
     let cluster = &mut site.cluster;
     let resolve = MdsRequest::Resolve { path: "/".into() };
