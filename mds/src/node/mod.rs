@@ -104,6 +104,11 @@ impl MdsNode {
         !matches!(&self.stage, Stage::Running(server) if !server.has_right_pool())
     }
 
+    /// Whether a shard reaches this server through another one. For the simulator.
+    pub fn has_relayed_shard(&self) -> bool {
+        matches!(&self.stage, Stage::Running(server) if server.has_relayed_shard())
+    }
+
     /// Whether a recovery is open. For the simulator.
     pub fn is_recovering(&self) -> bool {
         matches!(&self.stage, Stage::Running(server) if server.is_recovering())

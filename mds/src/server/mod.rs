@@ -223,6 +223,10 @@ impl Server {
         }
     }
 
+    pub fn has_relayed_shard(&self) -> bool {
+        self.net.relayed_peers().any(|(peer, ..)| matches!(peer, Peer::CsShard { .. }))
+    }
+
     pub fn is_recovering(&self) -> bool {
         self.state.recovery().is_some()
     }

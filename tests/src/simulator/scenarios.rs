@@ -81,6 +81,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("only-mds-is-destroyed", super::archive::only_mds_is_destroyed),
     ("mds-are-reverted", super::archive::old_copies::mds_are_reverted),
     ("log-branches-off", super::archive::old_copies::log_branches_off),
+    ("holders-come-late", super::archive::old_copies::holders_come_late),
     ("holders-are-dead", super::archive::old_copies::holders_are_dead),
     ("shard-hangs", super::heartbeats::shard_hangs),
     ("session-of-a-shard-stalls", super::heartbeats::session_of_a_shard_stalls),

@@ -129,6 +129,27 @@ fn an_old_copy_of_a_metadata_server_stops_and_is_recovered_from_the_archive() {
 }
 
 #[test]
+fn the_successor_of_a_master_that_has_not_checked_its_log_checks_it_too() {
+    let c = Cluster::new("unchecked-master");
+    let shape = ["--shards", "1", "--capacity", "256M", "--journal-size", "4M"];
+    c.up_with(&shape);
+    c.wait_archived(3);
+    c.down();
+    let etc = c.dir.path("etc");
+    let start =
+        |n| Some(Running::start("pstorage-mdsd", &["-r", &c.dir.path(&format!("mds{n}")), "--etc", &etc]));
+    let mut servers = [1, 2, 3].map(start);
+    let await_search = |what| {
+        wait_until(what, LONG, || c.try_admin(&["--json", "health"]).text.contains("METADATA_UNCHECKED"))
+    };
+    await_search("the master to miss the chunk servers");
+    // Its followers get an entry of its term.
+    c.admin(&[&["make-cs", "-r", &c.dir.path("cs4")], &shape[..]].concat());
+    servers[c.master() as usize - 1] = None;
+    await_search("its successor to miss them too");
+}
+
+#[test]
 fn without_an_archive_an_old_copy_of_a_metadata_server_has_nothing_deleted_or_overwritten() {
     let c = with_old_metadata("old-mds", 0);
     c.up_with(&[]);

@@ -166,3 +166,30 @@ pub fn holders_are_dead(seed: u64) -> Result<(), String> {
     cluster.crash(Place::Mds(master), CrashKind::Process);
     cluster.ask(resolve).map(drop)
 }
+
+/// After a cold start, one chunk server comes long before the holders. It waits on its own connection to the master.
+pub fn holders_come_late(seed: u64) -> Result<(), String> {
+    let mut site = Site::new(seed)?;
+    site.work_and_rest(1000)?;
+    let cluster = &mut site.cluster;
+    let (holders, servers) = (cluster.holders(), 0..cluster.cs.len());
+    servers.clone().for_each(|n| _ = cluster.crash(Place::Cs(n), CrashKind::Power));
+    cluster.crash_quorum();
+    cluster.start_quorum();
+    cluster.run_for(Duration::from_secs(5))?;
+    let early = servers.clone().find(|n| !holders.contains(n)).ok_or("all servers are holders")?;
+    cluster.start(Place::Cs(early));
+    for _ in 0..60 {
+        cluster.run_for(Duration::from_millis(100))?;
+        if cluster
+            .mds
+            .iter()
+            .filter_map(|host| cluster.world.node::<MdsNode>(*host))
+            .any(MdsNode::has_relayed_shard)
+        {
+            return Err("a shard has taken a relay although every path works".into());
+        }
+    }
+    servers.filter(|n| *n != early).for_each(|n| cluster.start(Place::Cs(n)));
+    site.work_for(500)
+}
