@@ -22,6 +22,7 @@ use wire::rights::{Rights, Roles};
 use wire::{ClientId, ClusterId, CsId, FeatureLevel, NodeId, ROOT, Status};
 
 const HISTORY: ClusterId = ClusterId([2; 16]);
+const MASTERS_HOST: u8 = 1;
 const TICK: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
@@ -126,7 +127,13 @@ impl Site {
         let location = format!("room.row.{}", host / 10);
         self.views.insert(cs, CsView { cs, host_id: [host; 16], location, ..CsView::default() });
         self.servers.insert(cs, Server::default());
-        self.archiver.registered(cs, ConnId(cs.0.into()), [10, 0, 0, host].into(), self.io.now());
+        self.archiver.registered(
+            cs,
+            ConnId(cs.0.into()),
+            [10, 0, 0, host].into(),
+            host != MASTERS_HOST,
+            self.io.now(),
+        );
     }
 
     fn commit(&mut self, command: Command) {
@@ -150,8 +157,14 @@ impl Site {
         (self.term, self.archiver) = (self.term + 1, Archiver::default());
         for view in self.views.values() {
             let (conn, ip) = (ConnId(view.cs.0.into()), [10, 0, 0, view.host_id[0]].into());
-            self.archiver.registered(view.cs, conn, ip, self.io.now());
+            self.archiver.registered(view.cs, conn, ip, view.host_id[0] != MASTERS_HOST, self.io.now());
         }
+    }
+
+    /// A new master's first entry is raft's own.
+    fn begin_term(&mut self) {
+        self.elect();
+        self.log.append(&[Entry { index: self.log.last() + 1, term: self.term, ..Entry::default() }]);
     }
 
     fn tick(&mut self, ticks: usize) {
@@ -290,6 +303,23 @@ fn an_entry_is_archived_when_two_hosts_have_it() {
 }
 
 #[test]
+fn only_a_working_holder_on_another_host_keeps_an_entry_safe_from_the_loss_of_the_masters() {
+    let mut site = Site::new(&[MASTERS_HOST; 3]);
+    let stored = |site: &Site| site.archiver.stored_remotely(site.io.now());
+    site.run(2);
+    assert_eq!(stored(&site), None);
+    site.add_server(2);
+    site.run(2);
+    let before = site.state.applied();
+    site.server(4).hangs = true;
+    site.make_directories(1);
+    site.run(1);
+    assert_eq!(stored(&site), Some(before));
+    site.run(10);
+    assert_eq!(stored(&site), None);
+}
+
+#[test]
 fn deletions_pass_a_failing_archive_only_if_all_servers_are_full() {
     let mut site = Site::new(&[1, 2]);
     site.run(2);
@@ -352,6 +382,45 @@ fn a_log_that_is_old_or_has_branched_off_is_noticed_and_a_recovery_prefers_the_a
     site.make_directories(1);
     assert_eq!([site.compare(&common), site.compare(&head)], [Comparison::Contained; 2]);
     assert!(!is_newer(&head, Some(&site.directory())), "the directory has one entry more");
+}
+
+#[test]
+fn a_branch_is_noticed_when_the_log_is_compacted_beyond_the_end_of_the_archive() {
+    let (mut site, mut old) = (Site::with_password(&[1]), Site::with_password(&[]));
+    site.run(1);
+    let common = site.generation(1).0;
+    site.begin_term();
+    site.make_directories(3);
+    site.run(1);
+    let head = site.generation(1).0;
+    old.begin_term();
+    (0..5).for_each(|_| old.commit(Command::internal(2, Internal::Noop)));
+    site.restores(1, &Keyring::default(), Some(old.backup())).unwrap();
+
+    site.make_directories(1);
+    site.begin_term();
+    site.make_directories(1);
+    for restarted in [&mut site, &mut old] {
+        restarted.log.compact(restarted.state.applied(), restarted.state.applied());
+        restarted.hashes = LogHashes::new(&restarted.state);
+    }
+    assert_eq!([old.compare(&common), old.compare(&head)], [Comparison::Contained, Comparison::Branched]);
+    assert_eq!([site.compare(&common), site.compare(&head)], [Comparison::Contained; 2]);
+    assert!(!is_newer(&head, Some(&site.backup())));
+}
+
+#[test]
+fn an_outdated_directory_does_not_give_way_to_the_beginning_of_its_own_log() {
+    let mut site = Site::new(&[1]);
+    site.run(1);
+    let of_former_holder = site.generation(1).0;
+    site.make_directories(2);
+    for mut copy in [site.directory(), site.backup()] {
+        copy.is_outdated = true;
+        assert!(!is_newer(&of_former_holder, Some(&copy)));
+        let without_hash = GenerationHead { log_hash: None, ..of_former_holder };
+        assert!(is_newer(&without_hash, Some(&copy)), "it may be of the log that the directory lacks");
+    }
 }
 
 #[test]
