@@ -11,6 +11,8 @@ const MOST_HEADERS: usize = 64;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     pub peer: IpAddr,
+    /// The user of this host who has connected, if the server [looks it up](crate::Server::with_users).
+    pub user: Option<u32>,
     pub method: String,
     /// As received: escapes (`%2f`) are not decoded.
     pub path: String,
@@ -46,6 +48,7 @@ impl Request {
         let headers = parsed.headers.iter().map(|h| (h.name.to_ascii_lowercase(), h.value.to_vec()));
         let mut request = Request {
             peer,
+            user: None,
             method: method.into(),
             path: path.into(),
             query: query.into(),

@@ -34,6 +34,8 @@ pub struct Limits {
     pub timeout: Duration,
 }
 
+type FindUser = fn(&TcpStream) -> Option<u32>;
+
 /// A bound port, not yet answering.
 pub struct Server {
     listener: TcpListener,
@@ -41,6 +43,7 @@ pub struct Server {
     tls: Option<Arc<ServerConfig>>,
     /// `None`: only `GET` and `HEAD` are served.
     max_body_bytes: Option<usize>,
+    find_user: FindUser,
 }
 
 struct Shop {
@@ -48,11 +51,18 @@ struct Shop {
     tls: Option<Arc<ServerConfig>>,
     site: Site,
     max_body_bytes: Option<usize>,
+    find_user: FindUser,
 }
 
 impl Server {
     pub fn bind(addr: SocketAddr, limits: Limits) -> io::Result<Server> {
-        Ok(Server { listener: TcpListener::bind(addr)?, limits, tls: None, max_body_bytes: None })
+        let listener = TcpListener::bind(addr)?;
+        Ok(Server { listener, limits, tls: None, max_body_bytes: None, find_user: |_| None })
+    }
+
+    /// Fills in [`Request::user`].
+    pub fn with_users(self, find_user: FindUser) -> Server {
+        Server { find_user, ..self }
     }
 
     /// Passes requests of all methods to the site, with bodies of up to this size.
@@ -81,10 +91,10 @@ impl Server {
 
     /// Accepts connections on this thread until a [`Closer`] is dropped.
     pub fn run(self, site: Site) {
-        let shop =
-            Arc::new(Shop { limits: self.limits, tls: self.tls, site, max_body_bytes: self.max_body_bytes });
+        let Server { listener, limits, tls, max_body_bytes, find_user } = self;
+        let shop = Arc::new(Shop { limits, tls, site, max_body_bytes, find_user });
         let mut served = Served { most: shop.limits.connections, all: VecDeque::new() };
-        for stream in self.listener.incoming() {
+        for stream in listener.incoming() {
             let stream = match stream {
                 Ok(stream) => stream,
                 // The socket no longer listens.
@@ -184,7 +194,8 @@ impl Shop {
     fn serve(&self, connection: &Connection) -> io::Result<()> {
         let stream = &connection.stream;
         let until = Cell::new(Instant::now() + self.limits.timeout);
-        let answer = |request: &Request| {
+        let answer = |request: &mut Request| {
+            request.user = (self.find_user)(stream);
             connection.is_protected.store(self.max_body_bytes.is_some(), Ordering::SeqCst);
             let answer = (self.site)(request);
             connection.is_protected.store(false, Ordering::SeqCst);
@@ -216,11 +227,11 @@ impl Shop {
         &self,
         stream: &mut (impl Read + Write),
         peer: IpAddr,
-        answer: impl Fn(&Request) -> Answer,
+        answer: impl Fn(&mut Request) -> Answer,
         again: impl Fn(usize),
     ) -> io::Result<()> {
         let (answer, head_only) = match self.read_request(stream, peer)? {
-            Ok(request) => (answer(&request), request.method == "HEAD"),
+            Ok(mut request) => (answer(&mut request), request.method == "HEAD"),
             Err(refused) => (refused, false),
         };
         let bytes = answer.encode(head_only, jiff::Timestamp::now());

@@ -190,6 +190,29 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
 }
 
 #[test]
+fn other_users_of_the_host_read_nothing_unless_they_are_allowed() {
+    use std::os::unix::process::CommandExt;
+    if !nix::unistd::geteuid().is_root() {
+        return pstorage_tests::processes::skipped("only root can connect as another user");
+    }
+    let c = Cluster::new("dashboard-users");
+    c.up_with(&["--mds", "1", "--cs", "1", "--replicas", "1", "--capacity", "512M"]);
+    c.try_admin(&["dashboard", "--allow-user", "no-such-user"]).refused(&["--allow-user", "no-such-user"]);
+    let d = Dashboard::start(&c, &["--allow-user", "4711"]);
+    let answer_to = |user: u32| {
+        let request = r"GET /api/status HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        let script = format!("exec 3<>/dev/tcp/127.0.0.1/{}; printf '{request}' >&3; cat <&3", d.addr.port());
+        let output = Command::new("bash").args(["-c", &script]).current_dir("/").uid(user).output();
+        String::from_utf8(output.expect("bash runs").stdout).expect("text")
+    };
+    let refusal = answer_to(4712);
+    assert!(refusal.starts_with("HTTP/1.1 403") && refusal.contains("--allow-user 4712"), "{refusal}");
+    for user in [0, 4711] {
+        assert!(answer_to(user).starts_with("HTTP/1.1 200"), "{user}");
+    }
+}
+
+#[test]
 fn others_than_this_host_need_the_password() {
     let c = Cluster::new("dashboard-password");
     c.up_with(&["--mds", "1", "--cs", "1", "--replicas", "1", "--capacity", "512M"]);

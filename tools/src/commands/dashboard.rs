@@ -2,11 +2,12 @@
 
 use super::auth::ask_password;
 use super::backups::SHORT_OUTAGE;
+use super::vhost::user_id;
 use crate::{Context, Outcome};
 use backup::{FileVersion, Key, Repository};
 use clap::Args;
 use pstorage_http::Endpoint;
-use pstorage_http::dashboard::{self, Backups, PasswordHash};
+use pstorage_http::dashboard::{self, Backups, PasswordHash, Readers};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -23,6 +24,10 @@ pub struct Arguments {
     /// Ask browsers for the password in this file (any user name).
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
+    /// Without a password, only root and the dashboard's own user may read it. Also admit this user of this host, such
+    /// as that of an SSH tunnel or a proxy. May be repeated.
+    #[arg(long = "allow-user", value_name = "USER", conflicts_with = "password_file")]
+    users: Vec<String>,
     /// Serve https with this certificate and those of its authorities (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
@@ -68,8 +73,14 @@ impl Arguments {
         Some(TlsFiles { certificates, key })
     }
 
-    fn password(&self) -> Outcome<Option<PasswordHash>> {
-        let Some(file) = &self.password_file else { return Ok(None) };
+    fn readers(&self) -> Outcome<Readers> {
+        let Some(file) = &self.password_file else {
+            let mut users = vec![0, nix::unistd::geteuid().as_raw()];
+            for user in &self.users {
+                users.push(user_id(user).map_err(|_| format!("--allow-user: there is no user '{user}'"))?);
+            }
+            return Ok(Readers::Users(users));
+        };
         let password = ask_password("", Some(file))?.to_set()?;
         let mode = std::fs::metadata(file).map_err(shards::text::at(&file))?.permissions().mode();
         if mode & 0o007 != 0 {
@@ -78,7 +89,7 @@ impl Arguments {
                 file.display()
             );
         }
-        Ok(Some(PasswordHash::of(password.as_bytes())))
+        Ok(Readers::WithPassword(PasswordHash::of(password.as_bytes())))
     }
 
     /// A repository is opened for each question, so one that is out of reach does not keep the dashboard from starting.
@@ -123,7 +134,7 @@ pub fn dashboard(context: &Context, arguments: &Arguments) -> Outcome {
     let refresh = Duration::from_millis(arguments.refresh_ms);
     let cluster = context.cluster()?;
     let backups = arguments.backups(cluster)?;
-    let url = dashboard::start(&context.access()?, &endpoint, arguments.password()?, refresh, backups)?;
+    let url = dashboard::start(&context.access()?, &endpoint, arguments.readers()?, refresh, backups)?;
     let facts = json!({ "cluster": cluster, "url": url });
     context.announce(facts, &format!("The dashboard of cluster '{cluster}' is at {url}"));
     shards::host::wait_for_termination();

@@ -1,4 +1,5 @@
-//! Who may read the dashboard: whoever knows the password; without one, only requests to a loopback name or address.
+//! Who may read the dashboard: whoever knows the password; without one, only certain users of this host, at a loopback name
+//! or address.
 
 use base64ct::{Base64, Encoding};
 use sha2::{Digest, Sha256};
@@ -25,30 +26,50 @@ impl PasswordHash {
     }
 }
 
+/// Who may read the dashboard.
+pub enum Readers {
+    WithPassword(PasswordHash),
+    /// These users of this host.
+    Users(Vec<u32>),
+}
+
 pub struct Guard {
-    password: Option<PasswordHash>,
+    readers: Readers,
     tries: Mutex<Tries>,
     /// Times of tries are counted from here.
     began: Instant,
 }
 
 impl Guard {
-    pub fn new(password: Option<PasswordHash>) -> Guard {
-        Guard { password, tries: Mutex::default(), began: Instant::now() }
+    pub fn new(readers: Readers) -> Guard {
+        Guard { readers, tries: Mutex::default(), began: Instant::now() }
     }
 
     /// # Errors
     /// The answer to send instead.
     pub fn admit(&self, request: &Request, now: Instant) -> Result<(), Answer> {
-        match self.password {
-            Some(password) => self.ask_password(password, request, now),
+        match &self.readers {
+            Readers::WithPassword(password) => self.ask_password(*password, request, now),
             // Against DNS rebinding: a foreign page whose name was made to resolve to this host sends that name. A
             // password keeps such pages out by itself.
-            None if request.header("host").is_some_and(is_this_host) => Ok(()),
-            None => Err(Answer::plain(
+            Readers::Users(_) if !request.header("host").is_some_and(is_this_host) => Err(Answer::plain(
                 421,
                 "without a password the dashboard is only available at localhost, 127.0.0.1 or [::1]\n",
             )),
+            Readers::Users(users) => match request.user {
+                Some(user) if users.contains(&user) => Ok(()),
+                Some(user) => Err(Answer::plain(
+                    403,
+                    format!(
+                        "user {user} of the dashboard's host may not read it (a tunnel or a proxy connects as its own \
+                         user): start the dashboard with --allow-user {user}, or with --password-file\n"
+                    ),
+                )),
+                None => Err(Answer::plain(
+                    403,
+                    "the dashboard can't tell which user has connected: start it with --password-file\n",
+                )),
+            },
         }
     }
 
@@ -99,7 +120,9 @@ mod tests {
 
     fn request(peer: &str, headers: &[String]) -> Request {
         let head = format!("GET / HTTP/1.0\r\n{}\r\n", headers.concat());
-        Request::parse(head.as_bytes(), peer.parse().unwrap()).unwrap()
+        let mut request = Request::parse(head.as_bytes(), peer.parse().unwrap()).unwrap();
+        request.user = Some(0);
+        request
     }
 
     fn with_password(peer: &str, password: &str) -> Request {
@@ -113,7 +136,7 @@ mod tests {
 
     #[test]
     fn names_that_lead_here_from_elsewhere_are_refused() {
-        let guard = Guard::new(None);
+        let guard = Guard::new(Readers::Users(vec![0]));
         for (host, answer) in [
             ("localhost", 200),
             ("LOCALHOST:9530", 200),
@@ -133,8 +156,18 @@ mod tests {
     }
 
     #[test]
+    fn other_and_unknown_users_are_refused() {
+        let guard = Guard::new(Readers::Users(vec![0, 33]));
+        let mut asked = request("127.0.0.1", &["Host: localhost\r\n".into()]);
+        for (user, answer) in [(Some(33), 200), (Some(34), 403), (None, 403)] {
+            asked.user = user;
+            assert_eq!(status(guard.admit(&asked, Instant::now())), answer, "{user:?}");
+        }
+    }
+
+    #[test]
     fn the_password_is_asked_and_can_not_be_guessed_for_long() {
-        let guard = Guard::new(Some(PasswordHash::of(b"se:cret")));
+        let guard = Guard::new(Readers::WithPassword(PasswordHash::of(b"se:cret")));
         let now = Instant::now();
         let say = |peer: &str, password: &str, at| status(guard.admit(&with_password(peer, password), at));
         assert_eq!(status(guard.admit(&request("192.0.2.1", &[]), now)), 401);

@@ -13,7 +13,7 @@ mod model;
 mod topology;
 mod volume;
 
-pub use guard::PasswordHash;
+pub use guard::{PasswordHash, Readers};
 pub use volume::Backups;
 
 use crate::{Endpoint, StartError};
@@ -25,6 +25,7 @@ use guard::Guard;
 use lists::Lists;
 use model::{Model, Moment};
 use serde_json::Value;
+use shards::ring::SocketOwner;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -65,15 +66,19 @@ const FILES: [(&str, &str, &[u8]); 5] = [
 pub fn start(
     access: &Access,
     endpoint: &Endpoint,
-    password: Option<PasswordHash>,
+    readers: Readers,
     refresh: Duration,
     backups: Option<Backups>,
 ) -> Result<String, StartError> {
     let link = || access.link().map(MdsLink::hasty);
     let mut watch = Watch::new(link()?);
     let (server, origin) = endpoint.bind(LIMITS)?;
+    let server = match readers {
+        Readers::Users(_) => server.with_users(|stream| SocketOwner::of_peer(stream).map(|owner| owner.user)),
+        Readers::WithPassword(_) => server,
+    };
     let site = Arc::new(Site {
-        guard: Guard::new(password),
+        guard: Guard::new(readers),
         model: Mutex::new(Model::new(&access.cluster, refresh, Moment::now())),
         explaining: Mutex::new(link()?),
         listing: Mutex::new(link()?),
@@ -211,7 +216,10 @@ mod tests {
         let (model, _) = model::tests::watched(3, 2);
         let nobody = MdsLink::new("pcs1", wire::auth::Credentials::Open, &[]).hasty();
         Site {
-            guard: Guard::new(password.map(|p| PasswordHash::of(p.as_bytes()))),
+            guard: Guard::new(password.map_or_else(
+                || Readers::Users(vec![0]),
+                |p| Readers::WithPassword(PasswordHash::of(p.as_bytes())),
+            )),
             model: Mutex::new(model),
             listing: Mutex::new(nobody.another()),
             explaining: Mutex::new(nobody),
@@ -222,7 +230,9 @@ mod tests {
 
     fn get(site: &Site, path: &str) -> Answer {
         let head = format!("GET {path} HTTP/1.1\r\nHost: localhost:9530\r\n\r\n");
-        site.answer(&Request::parse(head.as_bytes(), [127, 0, 0, 1].into()).unwrap())
+        let mut request = Request::parse(head.as_bytes(), [127, 0, 0, 1].into()).unwrap();
+        request.user = Some(0);
+        site.answer(&request)
     }
 
     #[test]
