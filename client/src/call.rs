@@ -433,6 +433,9 @@ pub enum Call {
         done: Done<Vec<PendingRequest>>,
     },
     Handover(HandoverCall),
+    Encrypts {
+        done: Done<bool>,
+    },
     ClusterInfo {
         done: Done<wire::ClusterInfo>,
     },
@@ -566,6 +569,7 @@ impl std::fmt::Debug for Call {
             Call::Takeover(_) => "Takeover",
             Call::Pending { .. } => "Pending",
             Call::Handover(_) => "Handover",
+            Call::Encrypts { .. } => "Encrypts",
             Call::ClusterInfo { .. } => "ClusterInfo",
             Call::Checksums { .. } => "Checksums",
         };

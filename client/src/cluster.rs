@@ -201,6 +201,11 @@ impl Cluster {
         self.call(|done| Call::ClusterInfo { done })
     }
 
+    /// Whether the cluster has asked this client to encrypt its traffic.
+    pub fn encrypts(&self) -> Result<bool> {
+        self.call(|done| Call::Encrypts { done })
+    }
+
     pub fn stats(&self) -> Result<Stats> {
         self.call(|done| Call::Stats { done })
     }

@@ -65,6 +65,11 @@ fn shared() -> Result<&'static Shared, String> {
     SHARED.get_or_init(make_shared).as_ref().map_err(|e| format!("no TLS: {e}"))
 }
 
+/// The digest of the certificate that this process shows as a listener.
+pub fn own_certificate() -> Result<[u8; 32], String> {
+    Ok(shared()?.certificate)
+}
+
 fn make_shared() -> Result<Shared, String> {
     let made = rcgen::generate_simple_self_signed([NAME.to_string()]).map_err(|e| e.to_string())?;
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())?;
@@ -199,7 +204,7 @@ impl Tls {
 
     fn certificate(&self) -> Result<[u8; 32], String> {
         match &self.side {
-            Side::Listener(_) => Ok(shared()?.certificate),
+            Side::Listener(_) => own_certificate(),
             Side::Caller(c) => {
                 let shown = c.peer_certificates().and_then(|list| list.first());
                 shown.map(fingerprint).ok_or_else(|| "the server showed no certificate".into())

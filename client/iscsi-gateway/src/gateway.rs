@@ -14,12 +14,13 @@ use iscsi::scsi::provisioning::Room;
 use iscsi::scsi::{BlockSize, Failure, Medium};
 use iscsi::{Nexus, PortalGroup};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use wire::level::Feature;
 use wire::mds_api::FsStat;
 
 /// How long stopping a target waits for requests that are under way.
@@ -29,6 +30,10 @@ const STOP_TIME: Duration = Duration::from_secs(70);
 const START_TIME: Duration = Duration::from_secs(60);
 /// If the cluster has not answered for `mds.lease.timeout`, and at least this long, another gateway may have the files.
 const LEAST_CUT_OFF: Duration = Duration::from_secs(10);
+/// How long stopping a target waits for the note of its initiators. An outage must not hold up the shutdown of a host.
+const NOTE_TIME: Duration = Duration::from_secs(5);
+/// Most names of initiators that a target remembers, since anybody may log in to an open one.
+const MOST_ATTACHED: usize = 1024;
 
 /// What was done for a target since we have its files.
 #[derive(Default)]
@@ -65,9 +70,15 @@ pub struct Running {
     low_room_percent: AtomicU8,
     /// Other gateways serve the target too, and would take the files.
     has_others: AtomicBool,
+    /// Initiators that have logged in and not out. Those whose connection has ended may come back with their caches.
+    attached: Mutex<BTreeSet<String>>,
 }
 
 impl Running {
+    fn attached(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.attached.lock().expect("no panic under this lock")
+    }
+
     /// Calls `lost`, on another thread, if another gateway has taken the files.
     pub(crate) fn ask_whether_lost(&self, lost: impl FnOnce() + Send + 'static) {
         if let Some(unit) = self.units.values().next() {
@@ -276,7 +287,7 @@ impl Gateway {
         let token = u128::from_le_bytes(shards::host::random_bytes());
         let gateway = Arc::new(Gateway {
             store,
-            identity: Owner { host, address: listener.local_addr()?, token },
+            identity: Owner { host, address: listener.local_addr()?, token, certificate: None },
             timeout,
             workers: workers.clone(),
             load_tokens: workers.iter().map(|_| Arc::new(())).collect(),
@@ -449,7 +460,8 @@ impl Gateway {
         if let Err(error) = target.luns.iter().try_for_each(|lun| target.check_serial(iqn, lun)) {
             tracing::warn!(iqn, %error, "iscsi_serial_not_unique");
         }
-        let prepared = self.info(&target).and_then(|info| Ok((info, self.bind(&way.portals)?)));
+        let info = self.check_unchanged(&target).and_then(|()| self.info(&target));
+        let prepared = info.and_then(|info| Ok((info, self.bind(&way.portals)?)));
         let export = if prepared.is_ok() { ExportState::Started } else { ExportState::Failed };
         self.store.set_export(&target, &self.identity.host, export)?;
         let (info, listeners) = prepared?;
@@ -463,6 +475,15 @@ impl Gateway {
         self.state().started.insert(iqn.into(), Entry { started, info, version: [0; 2], keeper });
         tracing::info!(iqn, "iscsi_target_started");
         Ok(())
+    }
+
+    fn check_unchanged(&self, target: &Target) -> Result {
+        let Err(refusal) = self.store.check_unchanged(target) else { return Ok(()) };
+        // Another gateway that runs takes the files as soon as they are free, and removes the note only after that.
+        let unserved = self.store.unserved_hosts(target)?;
+        let serves =
+            |way: &Way| way.started && way.host != self.identity.host && !unserved.contains(&way.host);
+        if target.ways.iter().any(serves) { Ok(()) } else { Err(refusal) }
     }
 
     pub fn stop_target(&self, iqn: &str) -> Result {
@@ -515,7 +536,11 @@ impl Gateway {
         for lun in &target.luns {
             units.insert(lun.lun, Arc::new(Unit::open(&self.store, &target, lun, self.paths(&target))?));
         }
-        self.store.set_owner(iqn, &self.identity)?;
+        let level = self.store.cluster().cluster_info().map_err(Error::cluster(iqn))?.level;
+        let certificate = level.has(Feature::GatewayTls).then(shards::tls::own_certificate).transpose();
+        let certificate = certificate.map_err(Error::Refused)?;
+        self.store.set_owner(iqn, &Owner { certificate, ..self.identity.clone() })?;
+        let attached = Mutex::new(self.store.take_waiting(iqn)?);
         let info = self.info(&target);
         let running = Arc::new(Running {
             iqn: iqn.clone(),
@@ -523,6 +548,7 @@ impl Gateway {
             counts: Counts::default(),
             low_room_percent: AtomicU8::new(target.low_room_percent),
             has_others: AtomicBool::new(self.has_others(&target)),
+            attached,
         });
         let mut state = self.state();
         // What we know of accounts is from when the target was started here.
@@ -600,8 +626,9 @@ impl Gateway {
         Ok(())
     }
 
-    /// Ends all sessions of a target, waits for requests that are under way, and closes its files.
-    pub fn give_up(&self, iqn: &str) -> Result {
+    /// Ends all sessions of a target, waits for requests that are under way, and closes its files. `is_lost`: another
+    /// gateway has taken them.
+    pub fn give_up(&self, iqn: &str, is_lost: bool) -> Result {
         let Some(mut running) = self.state().targets.remove(iqn) else { return Ok(()) };
         self.end_sessions(&running, None);
         let began = Instant::now();
@@ -618,8 +645,23 @@ impl Gateway {
             std::thread::sleep(Duration::from_millis(5));
         };
         tracing::info!(iqn, "iscsi_target_given_up");
+        // While we have the files, so that the next owner finds the note.
+        let attached = std::mem::take(&mut *running.attached());
+        if !is_lost {
+            self.note_waiting(iqn, attached);
+        }
         let closed = running.units.into_values().filter_map(Arc::into_inner).map(Unit::close);
         closed.collect::<Vec<_>>().into_iter().collect()
+    }
+
+    fn note_waiting(&self, iqn: &str, initiators: BTreeSet<String>) {
+        let (store, name, (tell, noted)) = (self.store.clone(), iqn.to_string(), std::sync::mpsc::channel());
+        std::thread::spawn(move || drop(tell.send(store.note_waiting(&name, initiators))));
+        let noted =
+            noted.recv_timeout(NOTE_TIME).unwrap_or_else(|_| Error::refused("the cluster does not answer"));
+        if let Err(error) = noted {
+            tracing::warn!(iqn, %error, "iscsi_initiators_not_noted");
+        }
     }
 
     /// Called when another gateway has taken a target's files.
@@ -714,6 +756,11 @@ impl Gateway {
         let mut state = self.state();
         let running = state.targets.get(iqn).filter(|running| !self.is_cut_off(running))?.clone();
         let LoggedIn { nexus, user, tsih, cid, .. } = login.clone();
+        let mut attached = running.attached();
+        if attached.len() < MOST_ATTACHED {
+            attached.insert(nexus.initiator.to_string().to_ascii_lowercase());
+        }
+        drop(attached);
         let (iqn, place, since) = (iqn.to_string(), place.clone(), Instant::now());
         let new = SessionEntry { iqn, nexus, place, tsih, cid, user, peer, since, is_over: false };
         Some((running, state.begin_session(new)))
@@ -729,6 +776,14 @@ impl Gateway {
     /// Called when the connection of a session has ended.
     pub(crate) fn session_left(&self, place: &Place) {
         self.state().leave_session(place);
+    }
+
+    /// Called after [`Gateway::session_left`] if the initiator has logged out.
+    pub(crate) fn logged_out(&self, running: &Running, nexus: &Nexus) {
+        let state = self.state();
+        if !state.sessions_of(&running.iqn).any(|entry| entry.nexus.initiator == nexus.initiator) {
+            running.attached().remove(&nexus.initiator.to_string().to_ascii_lowercase());
+        }
     }
 
     /// Called when nothing of a session runs any more. Its units forget it, unless a newer session has replaced it.

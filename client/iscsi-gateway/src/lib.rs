@@ -10,6 +10,7 @@
 //! | [`gateway`] | what this host serves: targets, sessions, portals |
 //! | [`ownership`] | which gateway has the files of a target, and who takes its place |
 //! | [`peers`] | connections between gateways, which pass initiators on |
+//! | [`tunnel`] | TLS for those connections |
 //!
 //! Crate `iscsi` has the protocol. This crate adds sockets, threads, and the cluster's client. Crate `iscsi_admin` has the programs.
 //!
@@ -21,6 +22,7 @@ pub mod gateway;
 mod ownership;
 mod peers;
 mod reservation_file;
+mod tunnel;
 mod unit;
 mod worker;
 

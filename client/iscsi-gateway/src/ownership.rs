@@ -205,7 +205,7 @@ fn go_round(gateway: &Arc<Gateway>, started: &Arc<Started>) -> Result {
         return Ok(());
     }
     if let Some(owner) = gateway.store().owner(&started.iqn)?
-        && owner != *gateway.identity()
+        && owner.token != gateway.identity().token
     {
         let followed = peers::follow(gateway, started, &owner);
         tracing::info!(iqn = started.iqn, owner = owner.host, ?followed, "iscsi_owner_left");
@@ -241,7 +241,8 @@ fn go_round(gateway: &Arc<Gateway>, started: &Arc<Started>) -> Result {
     }
     drop(running);
     started.set_role(Role::Seeking(None));
-    gateway.give_up(&started.iqn)
+    let is_lost = started.state().lost;
+    gateway.give_up(&started.iqn, is_lost)
 }
 
 /// Frees the leases of an owner that is gone, once the metadata servers have noticed that. Otherwise they time out.

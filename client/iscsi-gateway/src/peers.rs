@@ -6,13 +6,17 @@
 //!
 //! Being passed on gives an initiator no rights: it still has to log in at the owner. But a target may let in everybody
 //! who reaches its portals. So a [`Hello`] has the owner's token, which only nodes of the cluster can read.
+//!
+//! In a cluster that encrypts, both kinds go through TLS. The owner's record names its certificate, beside the token.
 
 use crate::gateway::{Arrival, Entrance, Gateway};
 use crate::ownership::{Role, Started};
 use crate::record::Owner;
+use crate::tunnel::Tunnel;
 use iscsi::PortalGroup;
 use serde::{Deserialize, Serialize};
 use shards::blocking::InTime;
+use shards::tls::{self, Tls};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -53,9 +57,22 @@ pub enum Followed {
     Broken,
 }
 
-fn greet(owner: &Owner, hello: &Hello) -> io::Result<TcpStream> {
+fn greet(gateway: &Gateway, owner: &Owner, hello: &Hello) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&owner.address, CONNECT_TIME)?;
     stream.set_nodelay(true)?;
+    if let Some(certificate) = owner.certificate
+        && gateway.store().cluster().encrypts().map_err(io::Error::other)?
+    {
+        let tls = Tls::caller().map_err(io::Error::other)?;
+        let tunnel = Tunnel::shake_hands(stream, tls, Instant::now() + FIRST_WORD)?;
+        if !tunnel.leads_to(certificate) {
+            return Err(io::Error::new(
+                ErrorKind::ConnectionRefused,
+                "another process has the owner's address",
+            ));
+        }
+        stream = tunnel.open()?;
+    }
     let text = serde_json::to_vec(hello)?;
     let length = (text.len() as u16).to_be_bytes();
     stream.write_all(&[&length[..], &text].concat())?;
@@ -64,7 +81,8 @@ fn greet(owner: &Owner, hello: &Hello) -> io::Result<TcpStream> {
 
 /// Keeps the line to an owner for as long as it answers.
 pub fn follow(gateway: &Gateway, started: &Started, owner: &Owner) -> Followed {
-    let mut line = match greet(owner, &Hello::Line { iqn: started.iqn.clone(), token: owner.token }) {
+    let mut line = match greet(gateway, owner, &Hello::Line { iqn: started.iqn.clone(), token: owner.token })
+    {
         Ok(line) => line,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Followed::Gone,
         Err(_) => return Followed::Silent,
@@ -132,7 +150,17 @@ pub fn listen(gateway: &Arc<Gateway>, listener: TcpListener) {
 }
 
 fn answer(gateway: &Arc<Gateway>, stranger: Arc<TcpStream>) -> io::Result<()> {
-    let mut greeting = InTime { stream: &stranger, until: Instant::now() + HELLO_TIME };
+    let until = Instant::now() + HELLO_TIME;
+    let mut first = [0];
+    stranger.set_read_timeout(Some(HELLO_TIME))?;
+    stranger.peek(&mut first)?;
+    // No length of a plain hello begins with this byte.
+    let mut decrypted = None;
+    if first == [tls::FIRST_BYTE] {
+        let tls = Tls::listener().map_err(io::Error::other)?;
+        decrypted = Some(Tunnel::shake_hands(stranger.try_clone()?, tls, until)?.open()?);
+    }
+    let mut greeting = InTime { stream: decrypted.as_ref().unwrap_or(&*stranger), until };
     let mut length = [0; 2];
     greeting.read_exact(&mut length)?;
     let mut text = vec![0; u16::from_be_bytes(length).min(MAX_HELLO_BYTES).into()];
@@ -148,6 +176,7 @@ fn answer(gateway: &Arc<Gateway>, stranger: Arc<TcpStream>) -> io::Result<()> {
     }
     // If somebody else has it too, it is just being closed to make room.
     let Some(stream) = Arc::into_inner(stranger) else { return Ok(()) };
+    let stream = decrypted.unwrap_or(stream);
     match hello {
         Hello::Line { iqn, .. } => speak(gateway, &iqn, stream),
         Hello::Passage { iqn, group, initiator, .. } => {
@@ -188,7 +217,7 @@ pub fn pass_on(gateway: &Gateway, started: &Started, group: PortalGroup, arrival
             Ok(Role::Passing(owner)) => {
                 let (iqn, initiator, token) = (started.iqn.clone(), arrival.peer, owner.token);
                 let hello = Hello::Passage { iqn, group, initiator, token };
-                match greet(&owner, &hello) {
+                match greet(gateway, &owner, &hello) {
                     Ok(passage) => {
                         if let Err(error) = carry(started, &owner, arrival, passage) {
                             tracing::debug!(%error, "iscsi_passage_ended");

@@ -448,9 +448,10 @@ impl Worker {
             let Some(oldest) = strangers.map(|(id, _)| *id).min() else { return };
             self.with_link(oldest, |_, link| link.dead = true);
         }
-        if stream.set_nonblocking(true).and_then(|()| stream.set_nodelay(true)).is_err() {
+        if stream.set_nonblocking(true).is_err() {
             return;
         }
+        let _ = stream.set_nodelay(true); // The plain end of a tunnel has no such option.
         self.next_id += 1;
         let id = self.next_id;
         let [challenge_id, bytes @ ..] = shards::host::random_bytes::<17>();
@@ -533,8 +534,12 @@ impl Worker {
             if !link.left {
                 let _ = link.stream.shutdown(std::net::Shutdown::Both);
             }
-            if link.session.is_some() {
+            if let Some(session) = &link.session {
                 self.gateway.session_left(&self.place(id, 0));
+                // Only a logout ends a session in this way.
+                if link.ending {
+                    self.gateway.logged_out(&session.running, &session.nexus);
+                }
             }
         }
         // The session can't be confirmed any more: drop the commands that wait for that.

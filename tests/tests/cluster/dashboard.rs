@@ -193,7 +193,7 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
 fn other_users_of_the_host_read_nothing_unless_they_are_allowed() {
     use std::os::unix::process::CommandExt;
     if !nix::unistd::geteuid().is_root() {
-        return pstorage_tests::processes::skipped("only root can connect as another user");
+        return crate::common::skipped("only root can connect as another user");
     }
     let c = Cluster::new("dashboard-users");
     c.up_with(&["--mds", "1", "--cs", "1", "--replicas", "1", "--capacity", "512M"]);

@@ -121,6 +121,7 @@ const WHILE_RUNNING: &str = "
     pstorage-iscsi set -t vm -u guest
     pstorage-iscsi lun-add -t vm -s 1M
     pstorage-iscsi lun-grow -t vm -l 1 -s 2M
+    pstorage-iscsi lun-set -t vm -l 1 --serial other
     pstorage-iscsi lun-list -t vm
     pstorage-iscsi lun-del -t vm -l 1 -n
     pstorage-iscsi lun-del -t vm -l 1

@@ -5,9 +5,11 @@ use crate::common::{Cluster, free_ports, halt, pattern, wait_until};
 use pstorage_tests::registers::{CELL_BYTES, History, cell, value_of};
 use shards::Timestamp;
 use shards::sim::Rng;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -115,6 +117,69 @@ fn initiators_reach_a_target_by_every_gateway() {
     a.admin(&["stop", "-t", &iqn]);
     a.admin(&["delete", "-t", &iqn]);
     c.check();
+}
+
+/// Stands in for the network to `to`. Returns its address, and the bytes that have passed it in each direction.
+fn relay(to: String) -> (String, Arc<Mutex<[Vec<u8>; 2]>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let passed = Arc::new(Mutex::new([Vec::new(), Vec::new()]));
+    let all = passed.clone();
+    std::thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let Ok(far) = TcpStream::connect(&to) else { return };
+            for (direction, ends) in [[&near, &far], [&far, &near]].into_iter().enumerate() {
+                let [mut from, mut into] = ends.map(|end| end.try_clone().expect("a descriptor"));
+                let all = all.clone();
+                std::thread::spawn(move || {
+                    let mut bytes = [0; 4096];
+                    while let Ok(count @ 1..) = from.read(&mut bytes) {
+                        all.lock().unwrap()[direction].extend_from_slice(&bytes[..count]);
+                        let _ = into.write_all(&bytes[..count]); // The other direction notices the end.
+                    }
+                    let _ = into.shutdown(Shutdown::Both);
+                });
+            }
+        }
+    });
+    (address, passed)
+}
+
+#[test]
+fn nothing_is_readable_between_gateways() {
+    let c = cluster("iscsi-tls");
+    let (a, b) = (Gateway::start(&c, "a"), Gateway::start(&c, "b"));
+    let (_, iqn) = crate::iscsi_rules::serve(&a, "16M");
+    // The other gateway finds the owner by this record.
+    let (cluster, name) = (crate::small_files::other(&c), "trusted.iscsi.owner".to_string());
+    let file = cluster.stat(&format!("/iscsi/{iqn}")).expect("it exists").file;
+    let stored = cluster.mds(wire::ask::GetXattr { file, name: name.clone() }).expect("a record");
+    let stored = String::from_utf8(stored).expect("JSON");
+    let field = |key: &str| {
+        let (_, rest) = stored.split_once(&format!("\"{key}\":")).expect("the field");
+        rest.split([',', '}']).next().expect("its value").trim_matches('"').to_string()
+    };
+    let (address, passed) = relay(field("address"));
+    let (client, value) = (Default::default(), stored.replace(&field("address"), &address).into_bytes());
+    let set = wire::ask::SetXattr { client, file, name, value, create_only: false, replace_only: true };
+    cluster.mds(set).expect("stored");
+    cluster.close().expect("closed");
+
+    let port = free_ports();
+    b.admin(&["register", "-t", &iqn, "-a", &format!("127.0.0.1:{port}")]);
+    b.admin(&["start", "-t", &iqn]);
+    let (initiator, mark) = ("iqn.2026-11.test:i", "what a guest has");
+    let data = mark.repeat(8192).into_bytes();
+    let mut guest = login(port, initiator, &iqn);
+    guest.write(0, &data).expect("acknowledged").ok();
+    assert!(guest.read(0, data.len()) == data);
+    guest.log_out();
+    for bytes in passed.lock().unwrap().iter() {
+        assert!(bytes.len() > data.len(), "the data has taken another way");
+        for secret in [mark, initiator, &field("token")] {
+            assert!(!bytes.windows(secret.len()).any(|seen| seen == secret.as_bytes()), "{secret}");
+        }
+    }
 }
 
 /// An initiator gives up a write and a registration, and repeats them through another gateway. The first copies, still

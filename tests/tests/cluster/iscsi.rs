@@ -263,6 +263,12 @@ impl Initiator {
         head[2]
     }
 
+    pub fn log_out(mut self) {
+        self.task += 1;
+        self.send(self.head(0x46, 0x80), &[]);
+        assert_eq!(self.try_receive().expect("the gateway answers").0[..3], [0x26, 0x80, 0]);
+    }
+
     /// Waits until something has come, and leaves it unread.
     pub fn wait_for_input(&self) {
         self.stream.peek(&mut [0]).expect("the gateway sends");
@@ -551,6 +557,7 @@ fn a_lun_becomes_what_it_was() {
     gateway.admin(&["snapshot-create", "-t", iqn, "-n", "second"]);
     let list = gateway.admin(&["snapshot-list", "-t", iqn]);
     assert!(list.contains("first") && list.contains("second") && list.contains("UTC"), "{list}");
+    i.log_out();
     for (name, value) in [("first", 1), ("second", 2), ("first", 1)] {
         gateway.admin(&["stop", "-t", iqn]);
         gateway.admin(&["snapshot-switch", "-t", iqn, "-n", name]);
@@ -558,6 +565,7 @@ fn a_lun_becomes_what_it_was() {
         let mut i = login();
         assert!(i.read(0, PIECE_BYTES) == piece(value), "{name}");
         i.write(0, &piece(3)).expect("acknowledged").ok();
+        i.log_out();
     }
     gateway.admin(&["snapshot-delete", "-t", iqn, "-n", "first"]);
     gateway.refused(&["snapshot-delete", "-t", iqn, "-n", "first"], &["no snapshot 'first'"]);

@@ -64,6 +64,69 @@ fn resets_end_the_commands_of_all_initiators_and_names_are_what_the_standards_sa
 }
 
 #[test]
+fn a_target_does_not_start_on_a_lun_that_has_changed_under_an_initiator() {
+    const NAME: &str = "iqn.2026-11.test:guest";
+    let c = small("iscsi-changed");
+    let gateway = Gateway::start(&c, "a");
+    let (port, iqn) = serve(&gateway, "16M");
+    let run = |words: &[&str]| drop(gateway.admin(&[words, &["-t", &iqn]].concat()));
+    let login = || Initiator::login(port, NAME, &iqn, None).expect("let in");
+    let file = c.mnt(&format!("iscsi/{iqn}/lun0"));
+    run(&["snapshot-create", "-n", "empty"]);
+    let roll_back = || run(&["snapshot-switch", "-n", "empty"]);
+    let overwrite = || {
+        let mut lun = std::fs::File::options().write(true).open(&file).unwrap();
+        std::io::Write::write_all(&mut lun, &[0; 512]).and_then(|()| lun.sync_all()).unwrap();
+    };
+    for (size, change) in [("32M", &roll_back as &dyn Fn()), ("48M", &overwrite)] {
+        let mut guest = login();
+        guest.write(0, &[1; 512]).expect("answered").ok();
+        // None of this changes what the guest knows. It has not come back when the target stops again.
+        run(&["stop"]);
+        run(&["snapshot-create", "-n", size]);
+        run(&["lun-grow", "-l", "0", "-s", size]);
+        run(&["start"]);
+        run(&["stop"]);
+
+        change();
+        gateway.refused(&["start", "-t", &iqn], &["LUN 0", NAME, "--force"]);
+        assert!(Initiator::login(port, NAME, &iqn, None).is_err());
+        run(&["start", "--force"]);
+        assert_eq!(login().read(0, 512), [0; 512]);
+    }
+    login().log_out();
+    run(&["stop"]);
+    roll_back();
+    run(&["start"]);
+}
+
+#[test]
+fn a_lun_with_the_serial_number_of_a_served_one_is_not_started() {
+    let c = small("iscsi-serials");
+    let gateway = Gateway::start(&c, "a");
+    let (port, first) = serve(&gateway, "16M");
+    let address = format!("127.0.0.1:{port}");
+    let second = gateway.admin(&["create", "-n", "u", "-s", "16M", "-a", &address, "--serial", "two"]);
+    // Release 0.1 took any serial number.
+    let (cluster, name) = (crate::small_files::other(&c), "trusted.iscsi.target".to_string());
+    let file = cluster.stat(&format!("/iscsi/{}", second.trim())).expect("it exists").file;
+    let stored = cluster.mds(wire::ask::GetXattr { file, name: name.clone() }).expect("a record");
+    let value = String::from_utf8(stored).expect("JSON").replace("\"two\"", "\"one\"").into_bytes();
+    let client = Default::default();
+    let set = wire::ask::SetXattr { client, file, name, value, create_only: false, replace_only: true };
+    cluster.mds(set).expect("stored");
+    cluster.close().expect("closed");
+
+    gateway.admin(&["set", "-t", "u", "--initiator", "iqn.2026-11.test:a"]);
+    gateway.refused(&["start", "-t", "u"], &[&first, "one disk", "lun-set"]);
+    gateway.refused(&["lun-set", "-t", "u", "-l", "0", "--serial", "one"], &[&first]);
+    gateway.refused(&["lun-set", "-t", &first, "-l", "0", "--serial", "three"], &["started"]);
+    gateway.admin(&["lun-set", "-t", "u", "-l", "0", "--serial", "three"]);
+    assert!(gateway.admin(&["lun-list", "-t", "u"]).contains("three"));
+    assert!(gateway.admin(&["start", "-t", "u"]).contains("can claim an initiator's name"));
+}
+
+#[test]
 fn writes_that_wait_for_each_other_in_an_outage_share_one_timeout() {
     let c = small("iscsi-busy");
     let gateway = Gateway::start_with(&c, "a", &["--timeout", "3"]);

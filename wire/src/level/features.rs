@@ -33,6 +33,8 @@ features! {
     L10 KeyRequired "a chunk server that requires its key";
     L10 TokenPurposes "a token with one purpose";
     L10 OpenTargetWarning "the warning about open iSCSI targets";
+    L10 WaitingInitiators "noting which initiators wait for a stopped target";
+    L10 GatewayTls "TLS between iSCSI gateways";
     L10 AutomaticTrash "the value auto";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";

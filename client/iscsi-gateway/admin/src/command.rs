@@ -91,7 +91,7 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
     match command {
         Command::Create { name, portals, lun } => create(context, store, &name, portals, lun),
         Command::List { target } => list(context, store, target.as_deref()),
-        Command::Start { of, open } => start(context, store, &context.iqn(&of)?, open),
+        Command::Start { of, open, force } => start(context, store, &context.iqn(&of)?, open, force),
         Command::Stop(of) => stop(context, store, &context.iqn(&of)?),
         Command::Register { of, portals, force } => {
             register(context, store, &context.iqn(&of)?, portals, force)
@@ -108,6 +108,7 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
             grow(context, store, &iqn, lun, size)?;
             context.done(json!({"iqn": iqn, "lun": lun, "size_bytes": size}))
         }
+        Command::LunSet { of, lun, serial } => set_serial(context, store, &context.iqn(&of)?, lun, serial),
         Command::LunList(of) => {
             let target = store.target(&context.iqn(&of)?)?;
             let luns =
@@ -256,13 +257,50 @@ fn check_stopped_on(target: &Target, host: &str, is_dead: bool) -> Result {
     }
 }
 
-fn start(context: &Context, store: &Store, iqn: &str, open: bool) -> Result {
+/// Refuses LUNs that initiators could not tell from each other, or from those of a started target.
+fn check_serials(store: &Store, target: &Target) -> Result {
+    let iqn = &target.iqn;
+    for other in store.targets()?.iter().filter(|other| other.is_started() || other.iqn == *iqn) {
+        for lun in &target.luns {
+            other.check_serial(iqn, lun).map_err(|error| {
+                let command = format!("pstorage-iscsi lun-set -t {iqn} -l {} --serial NEW", lun.lun);
+                Error::Refused(format!("{error}; run '{command}'"))
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn set_serial(context: &Context, store: &Store, iqn: &str, lun: u16, serial: String) -> Result {
+    let mut locked = store.lock(iqn)?;
+    locked.target.check_stopped()?;
+    let changed = Lun { serial, ..locked.target.lun(lun)?.clone() };
+    store.targets()?.iter().try_for_each(|target| target.check_serial(iqn, &changed))?;
+    locked.target.luns.iter_mut().filter(|old| old.lun == lun).for_each(|old| old.clone_from(&changed));
+    locked.save()?;
+    context.done(json!({"iqn": iqn, "lun": lun, "serial": changed.serial}))
+}
+
+fn start(context: &Context, store: &Store, iqn: &str, open: bool, force: bool) -> Result {
+    let target = store.target(iqn)?;
+    // A further path to a target that runs does no new harm.
+    if !target.is_started() {
+        check_serials(store, &target)?;
+    }
     if open {
         let mut locked = store.lock(iqn)?;
         locked.target.open()?;
         locked.save()?;
     }
+    if force {
+        store.take_waiting(iqn)?;
+    }
     context.ask(&Request::Start { iqn: iqn.into() })?;
+    if target.users.is_empty() && !target.initiators.is_empty() && !context.json {
+        eprintln!(
+            "pstorage-iscsi: any host of the network can claim an initiator's name: 'set -u USER' demands a secret"
+        );
+    }
     context.say(json!({"iqn": iqn, "status": "started"}), || format!("{iqn} is started on this host."));
     Ok(())
 }
@@ -303,7 +341,7 @@ fn register(context: &Context, store: &Store, iqn: &str, portals: Vec<SocketAddr
     // The initiators of our own gateway keep their disk.
     if force && store.owner(iqn)?.is_none_or(|owner| owner.host != host) {
         // Only after saving: otherwise the gateway that had the files would take them again.
-        store.revoke(&target)?;
+        store.keeping_contents(&target, || store.revoke(&target))?;
     }
     context.refresh(iqn);
     context.say(json!({"iqn": iqn, "host": host}), || {
@@ -437,7 +475,9 @@ fn grow(context: &Context, store: &Store, iqn: &str, lun: u16, size_bytes: u64) 
     match context.ask(&Request::Grow { iqn: iqn.into(), lun, size_bytes }) {
         Ok(Reply::Done) => Ok(()),
         Err(error) if target.way(&context.host()).is_some_and(|way| way.started) => Err(error),
-        Ok(_) | Err(_) if target.check_stopped().is_ok() => store.grow_lun(iqn, lun, size_bytes),
+        Ok(_) | Err(_) if target.check_stopped().is_ok() => {
+            store.keeping_contents(&target, || store.grow_lun(iqn, lun, size_bytes))
+        }
         Ok(_) | Err(_) => {
             let owner = store.owner(iqn)?.map_or_else(|| "?".into(), |owner| owner.host);
             Error::refused(format!("host {owner} owns {iqn}: run this command there"))

@@ -5,5 +5,6 @@ pub mod error;
 mod legacy;
 pub mod record;
 pub mod store;
+pub mod waiting;
 
 pub use error::{Error, Result};

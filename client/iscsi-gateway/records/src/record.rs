@@ -19,7 +19,7 @@ pub struct Lun {
     pub block_bytes: u32,
     pub vendor: String,
     pub product: String,
-    /// Never changes: initiators recognize the LUN by it on every gateway.
+    /// Initiators recognize the LUN by it on every gateway.
     pub serial: String,
     pub read_only: bool,
 }
@@ -78,6 +78,9 @@ pub struct Owner {
     pub address: SocketAddr,
     /// A random number, by which it recognizes them: only nodes of the cluster can read it here.
     pub token: u128,
+    /// The digest of its certificate for TLS. `None`: it takes only plain connections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<[u8; 32]>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,7 +278,12 @@ mod tests {
 
     #[test]
     fn the_token_of_an_owner_has_128_bits() {
-        let owner = Owner { host: "a".into(), address: ([10, 0, 0, 1], 99).into(), token: u128::MAX };
+        let owner = Owner {
+            host: "a".into(),
+            address: ([10, 0, 0, 1], 99).into(),
+            token: u128::MAX,
+            certificate: Some([7; 32]),
+        };
         let again: Owner = serde_json::from_str(&serde_json::to_string(&owner).unwrap()).unwrap();
         assert!(again == owner);
     }

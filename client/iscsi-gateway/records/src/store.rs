@@ -12,6 +12,7 @@
 //! ```text
 //! /iscsi/IQN       trusted.iscsi.target   the target
 //!                  trusted.iscsi.owner    the gateway that serves it; written by whoever has taken the LUNs' files
+//!                  trusted.iscsi.waiting  initiators that had not logged out when it stopped (crate::waiting)
 //! /iscsi/accounts  trusted.iscsi.USER     an account
 //! ```
 //! Whoever changes a target holds the write lease of the file `lock` in its directory, so that several hosts do it one
@@ -166,13 +167,13 @@ impl Store {
         reply.map_err(Error::cluster(&self.path(directory, record)))
     }
 
-    fn read<T: DeserializeOwned>(&self, directory: &str, record: &str) -> Result<T> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, directory: &str, record: &str) -> Result<T> {
         let value = self.ask(directory, record, |file, name| ask::GetXattr { file, name })?;
         serde_json::from_slice(&value)
             .map_err(|source| Error::Record { path: self.path(directory, record), source })
     }
 
-    fn write(&self, directory: &str, record: &str, value: &impl Serialize) -> Result {
+    pub(crate) fn write(&self, directory: &str, record: &str, value: &impl Serialize) -> Result {
         let value = serde_json::to_vec(value)
             .map_err(|source| Error::Record { path: self.path(directory, record), source })?;
         let (client, create_only, replace_only) = (ClientId::default(), false, false);
@@ -180,7 +181,7 @@ impl Store {
         self.ask(directory, record, set)
     }
 
-    fn remove(&self, directory: &str, record: &str) -> Result {
+    pub(crate) fn remove(&self, directory: &str, record: &str) -> Result {
         let client = ClientId::default();
         self.ask(directory, record, |file, name| ask::RemoveXattr { client, file, name })
     }

@@ -58,12 +58,14 @@ impl Guard {
             )),
             Readers::Users(users) => match request.user {
                 Some(user) if users.contains(&user) => Ok(()),
-                Some(user) => Err(Answer::plain(
+                Some(user) => Err(Answer::new(
                     403,
+                    "text/plain; charset=utf-8",
                     format!(
                         "user {user} of the dashboard's host may not read it (a tunnel or a proxy connects as its own \
                          user): start the dashboard with --allow-user {user}, or with --password-file\n"
-                    ),
+                    )
+                    .into_bytes(),
                 )),
                 None => Err(Answer::plain(
                     403,

@@ -184,6 +184,9 @@ pub enum Command {
         /// Admit everybody who reaches the target's address, from now on.
         #[arg(long)]
         open: bool,
+        /// Start although a LUN has changed under initiators that had not logged out. They must no longer use it.
+        #[arg(short = 'f', long)]
+        force: bool,
     },
     /// Stops serving a target on this host. Initiators fail over to other hosts on which it is started, if any.
     Stop(OfTarget),
@@ -250,6 +253,16 @@ pub enum Command {
         /// The new size.
         #[arg(short = 's', long, value_parser = size, allow_hyphen_values = true)]
         size: u64,
+    },
+    /// Gives a LUN of a stopped target another serial number. Initiators then take it for another disk.
+    LunSet {
+        #[command(flatten)]
+        of: OfTarget,
+        #[arg(short = 'l', long)]
+        lun: u16,
+        /// The new serial number, which no other LUN may have.
+        #[arg(long, value_parser = |s: &str| words(s, 36))]
+        serial: String,
     },
     /// Shows the LUNs of a target.
     LunList(OfTarget),
