@@ -50,6 +50,21 @@ pub struct OpenFile {
     pub keeps_pages: bool,
 }
 
+/// The attributes by which a caller has checked its permissions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Permissions {
+    pub file: FileId,
+    mode: u32,
+    uid: u32,
+    gid: u32,
+}
+
+impl Permissions {
+    pub fn of(attr: &FileAttr) -> Permissions {
+        Permissions { file: attr.file, mode: attr.mode, uid: attr.uid, gid: attr.gid }
+    }
+}
+
 /// A cached name: the file that it stood for in a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dentry {
@@ -99,7 +114,15 @@ pub enum LockCall {
     Unlock { file: FileId, which: Unlock, done: Done<()> },
     /// Finds a lock that excludes this one. That of another host has no owner, handle and pid.
     Test { file: FileId, lock: RangeLock, done: Done<Option<RangeLock>> },
+    /// From a caller that may hold changes back, as the kernel does with mapped pages.
+    WritePagesBy(PageWriter),
+    /// The answer to a [`PageWriter`], with the number that it was given.
+    PagesWritten(u64),
 }
+
+/// Is called before other hosts learn that an exclusive lock of a file has ended. It must not block. True: it writes the
+/// file's pages, and then sends [`LockCall::PagesWritten`].
+pub type PageWriter = Box<dyn Fn(FileId, u64) -> bool + Send>;
 
 impl LockCall {
     pub(crate) fn refuse(self, why: crate::ClientError) {
@@ -107,6 +130,7 @@ impl LockCall {
             LockCall::Lock { done, .. } => done(Err(why)),
             LockCall::Unlock { done, .. } => done(Err(why)),
             LockCall::Test { done, .. } => done(Err(why)),
+            LockCall::WritePagesBy(_) | LockCall::PagesWritten(_) => {}
         }
     }
 }
@@ -399,6 +423,8 @@ pub enum Call {
     /// Whether cached names, the deepest first, still lead to their files.
     Revalidate {
         path: Vec<Dentry>,
+        /// The path also counts as outdated if its file no longer has these.
+        permissions: Option<Permissions>,
         done: Done<bool>,
     },
     /// Ends a pin of [`Freshness::Pinned`].

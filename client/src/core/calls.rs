@@ -14,7 +14,8 @@ use crate::posix::PosixCall;
 use wire::mds_api::{AuditRequest, MdsReply, MdsRequest};
 
 pub fn route(cx: &mut Context, call: Call) {
-    if cx.is_stopping && !matches!(call, Call::Close { .. } | Call::Lane(_) | Call::Pending { .. }) {
+    let ends_work = matches!(call, Call::Close { .. } | Call::Locks(LockCall::PagesWritten(_)));
+    if cx.is_stopping && !ends_work && !matches!(call, Call::Lane(_) | Call::Pending { .. }) {
         return refuse(call, STOPPING);
     }
     if let Some(why) = cx.session.fence().filter(|_| moves_data(&call)) {
@@ -103,6 +104,8 @@ pub fn route(cx: &mut Context, call: Call) {
         }
         Call::Locks(LockCall::Unlock { file, which, done }) => serve(cx, lock::Unlock { file, which }, done),
         Call::Locks(LockCall::Test { file, lock, done }) => serve(cx, lock::TestLock { file, lock }, done),
+        Call::Locks(LockCall::WritePagesBy(writer)) => cx.locks.page_writer = Some(writer),
+        Call::Locks(LockCall::PagesWritten(request)) => lock::pages_written(cx, request),
         Call::Interrupt { waits } => {
             flock::interrupt(cx, waits);
             lock::interrupt(cx, waits);
@@ -111,7 +114,9 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Walk { parent, name, path, freshness, done } => {
             serve(cx, walk::Walk::new(parent, name, path, freshness), done)
         }
-        Call::Revalidate { path, done } => serve(cx, walk::Revalidate { path }, done),
+        Call::Revalidate { path, permissions, done } => {
+            serve(cx, walk::Revalidate { path, permissions }, done)
+        }
         Call::Unpin { owner } => walk::unpin(cx, owner),
         Call::DropCaches { done } => done(Ok(walk::drop_caches(cx))),
         Call::Handover(call) => handover::route(cx, call),

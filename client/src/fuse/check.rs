@@ -28,24 +28,42 @@ pub struct Check {
 pub fn check(fs: &Fs, reply: Reply, files: &[FileId], action: Action) {
     let (path, is_retry) = fs.names.end_walk(reply.head().pid, files);
     // The predecessor may have carried the request out, and so have changed the path.
-    if path.is_empty() || reply.is_resent() {
+    if reply.is_resent() {
         return action.start(fs, reply, is_retry);
     }
-    fs.send(Call::Revalidate { path: path.clone(), done: wait(fs, reply, Check { action, path, is_retry }) });
+    let check = Check { action, path, is_retry };
+    // The truncation of an `open` is of a node that this process has given to the kernel, and can't be refused again.
+    let follows_open =
+        || matches!(check.action, Action::Truncate(_)) && fs.names.permissions(reply.node()).is_some();
+    if !is_retry && fs.names.is_blind_to(files) && !follows_open() {
+        return check.refuse(fs, reply);
+    }
+    if check.path.is_empty() {
+        return check.action.start(fs, reply, is_retry);
+    }
+    // The kernel has checked the permissions by the attributes that it has cached. The second walk gives it new ones.
+    let is_limited = check.action.purpose() == Purpose::MayOpen && !is_retry && reply.head().uid != 0;
+    let permissions = is_limited.then(|| fs.names.permissions(reply.node())).flatten();
+    fs.send(Call::Revalidate { path: check.path.clone(), permissions, done: wait(fs, reply, check) });
 }
 
 impl Check {
     pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
-        let purpose = self.action.purpose();
         match completion.result() {
-            Ok(false) if walks_again(reply.head().pid, purpose) => {
-                let refused =
-                    matches!(purpose, Purpose::MayOpen | Purpose::Truncates).then_some(reply.node());
-                fs.names.refuse_path(reply, purpose, refused, &self.path);
-            }
-            Ok(_) => self.action.start(fs, reply, self.is_retry),
+            Ok(true) => self.action.start(fs, reply, self.is_retry),
+            Ok(false) => self.refuse(fs, reply),
             Err(error) => reply.fail(&error),
         }
+    }
+
+    /// Has the kernel walk the path again, if it can.
+    fn refuse(self, fs: &Fs, reply: Reply) {
+        let purpose = self.action.purpose();
+        if !walks_again(reply.head().pid, purpose) {
+            return self.action.start(fs, reply, self.is_retry);
+        }
+        let refused = matches!(purpose, Purpose::MayOpen | Purpose::Truncates).then_some(reply.node());
+        fs.names.refuse_path(reply, purpose, refused, &self.path);
     }
 }
 

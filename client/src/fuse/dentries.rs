@@ -8,7 +8,7 @@
 //! - `by_name` has exactly the names that are not superseded.
 
 use super::filesystem::TTL;
-use crate::call::Dentry;
+use crate::call::{Dentry, Permissions};
 use shards::numbers::ByNumber;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
@@ -43,6 +43,7 @@ struct Node {
     names: SmallVec<[Name; 1]>,
     is_linked: bool,
     is_set_gid: bool,
+    permissions: Option<Permissions>,
     /// Until then a walk may have come to this directory by an outdated path, and was not told so.
     has_moved_until: Option<Instant>,
     /// Attributes that the kernel uses until this time, and in this epoch, say that it has no ACL.
@@ -140,6 +141,25 @@ impl Dentries {
             (node.is_linked, node.lacks_acls) =
                 (is_linked, lacks_acls_until.map(|until| (until, self.epoch)));
         }
+    }
+
+    pub fn note_permissions(&mut self, permissions: Permissions) {
+        self.nodes
+            .get_mut(&permissions.file)
+            .into_iter()
+            .for_each(|node| node.permissions = Some(permissions));
+    }
+
+    /// Those that the kernel was given last.
+    pub fn permissions(&self, file: FileId) -> Option<Permissions> {
+        self.nodes.get(&file)?.permissions
+    }
+
+    /// Whether the names from the root to this node are all known.
+    pub fn is_rooted(&self, file: FileId) -> bool {
+        // Renames by other hosts can leave a cycle.
+        let above = std::iter::successors(Some(file), |file| self.parent(*file));
+        above.take(self.nodes.len() + 1).any(|file| file == wire::ROOT)
     }
 
     pub fn lacks_acls(&self, file: FileId, now: Instant) -> bool {

@@ -4,15 +4,16 @@
 //! So each `FLUSH` ends the locks of the process that it names, and `RELEASE` those that were taken through its handle
 //! and are left, which are the description's.
 
-use super::convert;
 use super::device::{Body, Head, Reply, Row, op};
 use super::filesystem::{Fs, by};
+use super::kernel::INodeNo;
 use super::requests::{Completion, wait, wait_for_thread};
+use super::{convert, threads};
 use crate::call::{Call, Flocked, LockCall, Locked, Unlock};
 use crate::error::ClientError;
 use shards::numbers::ByNumber;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use wire::FileId;
 use wire::mds_api::{LeaseMode, LockKind, RangeLock};
 
@@ -23,9 +24,17 @@ const FLAGS_AT: usize = 40;
 #[derive(Default)]
 pub struct Locks {
     /// The open handles through which a lock was requested. Other files are closed without a word to the core.
-    handles: Mutex<ByNumber<FileId, Vec<u64>>>,
+    handles: Mutex<ByNumber<FileId, Vec<(u64, Writer)>>>,
     /// The kernel's caches were expired after the grant with this epoch ([`Locked::Yes`]).
     expired: AtomicU64,
+}
+
+/// Who has taken exclusive locks through a handle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Writer {
+    Nobody,
+    Process(u32),
+    Unknown,
 }
 
 pub enum Step {
@@ -79,17 +88,26 @@ fn errno(error: &ClientError) -> i32 {
 }
 
 impl Locks {
-    fn handles(&self) -> MutexGuard<'_, ByNumber<FileId, Vec<u64>>> {
+    fn handles(&self) -> MutexGuard<'_, ByNumber<FileId, Vec<(u64, Writer)>>> {
         self.handles.lock().expect("no panic under this lock")
     }
 
     /// The handle may have locks.
-    pub fn note(&self, file: FileId, handle: u64) {
+    pub fn note(&self, file: FileId, handle: u64, writer: Writer) {
         let mut handles = self.handles();
         let of_file = handles.entry(file).or_default();
-        if !of_file.contains(&handle) {
-            of_file.push(handle);
+        match of_file.iter_mut().find(|(other, _)| *other == handle) {
+            None => of_file.push((handle, writer)),
+            Some((_, known)) if *known == Writer::Nobody => *known = writer,
+            Some((_, known)) if ![*known, Writer::Nobody].contains(&writer) => *known = Writer::Unknown,
+            Some(_) => {}
         }
+    }
+
+    fn writers(&self, file: FileId) -> Vec<Writer> {
+        let handles = self.handles();
+        let writers = handles.get(&file).into_iter().flatten().map(|(_, writer)| *writer);
+        writers.filter(|writer| *writer != Writer::Nobody).collect()
     }
 
     pub fn may_be_locked(&self, file: FileId) -> bool {
@@ -99,15 +117,40 @@ impl Locks {
     /// Returns whether the handle may have had locks.
     fn forget(&self, file: FileId, handle: u64) -> bool {
         let mut handles = self.handles();
-        let Some(of_file) = handles.get_mut(&file).filter(|of_file| of_file.contains(&handle)) else {
-            return false;
-        };
-        of_file.retain(|other| *other != handle);
+        let Some(of_file) = handles.get_mut(&file) else { return false };
+        let Some(at) = of_file.iter().position(|(other, _)| *other == handle) else { return false };
+        of_file.swap_remove(at);
         if of_file.is_empty() {
             handles.remove(&file);
         }
         true
     }
+}
+
+/// Has the kernel write what programs have stored through mappings, before their exclusive lock leaves the host. The kernel
+/// can only drop all pages of the file with that, so it is asked only if such a program has a mapping to store through.
+pub fn write_mapped_pages(fs: &Fs) {
+    let weak = Arc::downgrade(fs);
+    fs.send(Call::Locks(LockCall::WritePagesBy(Box::new(move |file, request| {
+        let Some(fs) = weak.upgrade() else { return false };
+        let writers = fs.locks.writers(file);
+        if writers.is_empty() {
+            return false;
+        }
+        let write = move || {
+            let may_store = |writer: &Writer| match writer {
+                Writer::Process(pid) => threads::may_store_into(*pid, file.0),
+                Writer::Nobody | Writer::Unknown => true,
+            };
+            if writers.iter().any(may_store) {
+                // An error says that the kernel does not have the node any more.
+                let _ = fs.pages.kernel.inval_inode(INodeNo(file.0), 0, 0);
+            }
+            fs.send(Call::Locks(LockCall::PagesWritten(request)));
+        };
+        let started = std::thread::Builder::new().spawn(write);
+        started.inspect_err(|error| tracing::warn!(%file, %error, "mapped_pages_not_written")).is_ok()
+    }))));
 }
 
 /// `GETLK`, `SETLK` or `SETLKW`. `None`: the request is too short.
@@ -131,7 +174,13 @@ pub fn fcntl(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
     let call = if head.op == op::GETLK {
         LockCall::Test { file, lock, done: wait(fs, reply, Step::Test) }
     } else {
-        fs.locks.note(file, handle);
+        let writer = match kind {
+            LockKind::Shared => Writer::Nobody,
+            // The process is in another namespace.
+            _ if pid == 0 => Writer::Unknown,
+            _ => Writer::Process(pid),
+        };
+        fs.locks.note(file, handle, writer);
         let waits = (head.op == op::SETLKW).then_some(head.unique);
         LockCall::Lock { file, lock, waits, done: wait(fs, reply, Step::Lock(lock)) }
     };

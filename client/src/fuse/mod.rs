@@ -194,6 +194,7 @@ pub(crate) fn serve(
     let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
     let fs = filesystem::PstorageFs::new(cluster.mailbox(), &options, info, pages.clone(), names.clone());
     let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), takeover_log.clone())));
+    locks::write_mapped_pages(&fs);
     let mut parked = takeover::restore(&succession, &fs, &names, &pages);
     let device = |file| Arc::new(device::Device::new(file, takeover_log.clone()));
     let devices: Vec<_> = connection.devices.into_iter().map(device).collect();

@@ -17,7 +17,7 @@ use super::pages::KernelPages;
 use super::retries::{Purpose, Retries, Step};
 use super::root::RootAttr;
 use super::threads;
-use crate::call::{Call, Dentry, Freshness};
+use crate::call::{Call, Dentry, Freshness, Permissions};
 use crate::core::is_linked;
 use crate::error::ClientError;
 use shards::ring::Mailbox;
@@ -44,6 +44,12 @@ struct State {
     retries: Retries,
     /// Until then the kernel may use what a predecessor has given it, which `dentries` lacks.
     blind_until: Option<Instant>,
+}
+
+impl State {
+    fn is_blind_to(&self, file: FileId, now: Instant) -> bool {
+        self.blind_until.is_some_and(|until| now < until) && !self.dentries.is_rooted(file)
+    }
 }
 
 /// A lookup in progress.
@@ -77,6 +83,7 @@ fn describe(dentries: &mut Dentries, attr: &FileAttr, valid_until: Instant) {
         attr.mode & libc::S_ISGID != 0,
         lacks_acls.then_some(valid_until),
     );
+    dentries.note_permissions(Permissions::of(attr));
 }
 
 impl Names {
@@ -222,6 +229,16 @@ impl Names {
 
     // Checks.
 
+    /// Whether the kernel may have reached one of these nodes by names that only a predecessor knew.
+    pub fn is_blind_to(&self, files: &[FileId]) -> bool {
+        let state = self.state();
+        state.blind_until.is_some() && files.iter().any(|file| state.is_blind_to(*file, Instant::now()))
+    }
+
+    pub fn permissions(&self, file: FileId) -> Option<Permissions> {
+        self.state().dentries.permissions(file)
+    }
+
     pub fn begin_lookup(&self, pid: u32, key: Key) -> Lookup {
         let now = Instant::now();
         let mut state = self.state();
@@ -295,7 +312,8 @@ impl Names {
         let retried = state.retries.purpose(pid, now);
         // The second walk of a `link` ends, for `retries`, with the first of its two paths.
         let is_relinking = linked.is_some() && retried == Some(Purpose::Links);
-        let has_moved = state.dentries.has_moved(parent, now) && !is_relinking;
+        let may_have_moved = state.dentries.has_moved(parent, now) || state.is_blind_to(parent, now);
+        let has_moved = may_have_moved && !is_relinking;
         linked.filter(|_| retried.is_none()).into_iter().chain(has_moved.then_some(parent)).collect()
     }
 

@@ -11,6 +11,7 @@ use super::dentries::Key;
 use super::device::{Body, Device, Head, op};
 use super::filesystem::{OPENS, PstorageFs};
 use super::kernel::{Connection, InitFlags, KernelConfig, Version};
+use super::locks::Writer;
 use super::names::Names;
 use super::pages::KernelPages;
 use crate::call::{Call, Takeover};
@@ -143,7 +144,7 @@ pub(super) fn restore(
     fs.directories.cursors().keep_in(takeover_log.clone());
     let locked: Vec<u64> = takeover_log.records(Kind::RangeLocks).iter().map(|locks| locks.key).collect();
     for handle in succession.inherited.iter().filter(|handle| locked.contains(&handle.word(0))) {
-        fs.locks.note(FileId(handle.word(0)), handle.key);
+        fs.locks.note(FileId(handle.word(0)), handle.key, Writer::Unknown);
     }
     let numbers = succession.inherited.iter().map(|handle| (handle.key as u32 >> 1) + 1);
     OPENS.fetch_max(numbers.max().unwrap_or(0), Relaxed);

@@ -116,6 +116,22 @@ pub fn has_open(pid: u32, inode: u64) -> bool {
     status.contains("\nThreads:\t1\n") && infos.any(|info| info.is_ok_and(|info| info.contains(&wanted)))
 }
 
+/// Whether the process has a shared, writable mapping of a file with this inode number. True if the mount may not look at it.
+/// As [`is_making`], it can wait for the process's memory.
+pub fn may_store_into(pid: u32, inode: u64) -> bool {
+    let inode = inode.to_string();
+    let is_such = |line: &str| {
+        let mut words = line.split_ascii_whitespace();
+        words.nth(1).is_some_and(|rights| rights.contains('w') && rights.ends_with('s'))
+            && words.nth(2) == Some(inode.as_str())
+    };
+    match std::fs::read(format!("/proc/{pid}/maps")) {
+        Ok(maps) => String::from_utf8_lossy(&maps).lines().any(is_such),
+        // The kernel writes the pages of a mapping when that ends.
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+    }
+}
+
 /// Whether the program sets up loop devices. It takes `EBUSY` to mean that another one has taken the device, and tries
 /// the next one for ever.
 pub fn sets_up_loops(pid: u32) -> bool {

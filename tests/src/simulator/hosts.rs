@@ -190,7 +190,7 @@ impl Round {
                 Some(file) => {
                     let path =
                         vec![Dentry { parent, name: n.to_string().into(), file }, self.directory.clone()];
-                    Call::Revalidate { path, done: self.done(client, Heard::Valid) }
+                    Call::Revalidate { path, permissions: None, done: self.done(client, Heard::Valid) }
                 }
                 None => self.walk(client, n, Freshness::Cached),
             },

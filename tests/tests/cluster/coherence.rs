@@ -331,6 +331,62 @@ fn under_a_lock_attributes_names_and_open_files_are_current() {
 }
 
 #[test]
+fn an_open_goes_by_the_mode_and_the_owner_that_the_file_has_now() {
+    use std::os::unix::fs::{PermissionsExt, chown};
+    use std::os::unix::process::CommandExt;
+    const USER: u32 = 4711;
+    if !nix::unistd::geteuid().is_root() {
+        return crate::common::skipped("only root can open a file as another user");
+    }
+    let c = small("coherence-modes");
+    let second = Mount::new(&c, "second", &[]);
+    let set_mode =
+        |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set");
+    let may_read = |name: &str| {
+        let script = format!("exec <{name}");
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &script])
+            .current_dir(c.mnt(""))
+            .uid(USER)
+            .output()
+            .expect("sh runs")
+            .status
+            .success()
+    };
+    for (name, mode, owner) in [("public", 0o644, 0), ("given", 0o600, USER)] {
+        let file = second.file(name);
+        fs::write(&file, "text").and_then(|()| chown(&file, Some(owner), None)).expect("made");
+        set_mode(&file, mode);
+        assert!(may_read(name), "{name}");
+        chown(&file, Some(0), None).expect("taken");
+        set_mode(&file, 0o600);
+        assert!(!may_read(name), "{name}");
+    }
+}
+
+#[test]
+fn what_was_stored_through_a_mapping_is_there_for_the_next_holder_of_the_lock() {
+    let Ok(python) = pstorage_tests::debian::Debian::with(&["python3"]) else {
+        return crate::common::skipped("there is no Python");
+    };
+    let c = small("coherence-mapped");
+    let second = Mount::new(&c, "second", &[]);
+    // Many locks in a row bring a delegation, which the reader's lock recalls.
+    let script = "import fcntl, mmap, os, sys
+ours = os.open('file', os.O_RDWR | os.O_CREAT); os.ftruncate(ours, 4096); os.fsync(ours); pages = mmap.mmap(ours, 0)
+theirs = os.open(sys.argv[1], os.O_RDONLY)
+for locks in [1, 100]:
+    for value in range(1, locks + 1):
+        fcntl.lockf(ours, fcntl.LOCK_EX); pages[0] = value; fcntl.lockf(ours, fcntl.LOCK_UN)
+    fcntl.lockf(theirs, fcntl.LOCK_SH); print(os.pread(theirs, 1, 0)[0]); fcntl.lockf(theirs, fcntl.LOCK_UN)";
+    let line = format!("{} -c \"$0\" \"$1\"", python.command("python3"));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &line, script]).arg(second.file("file")).current_dir(c.mnt(""));
+    assert_eq!(crate::common::run_command(&mut shell).ok(), "1\n100\n");
+}
+
+#[test]
 fn a_delegated_directory_that_another_host_moves_is_not_filled_by_its_old_path() {
     let c = crate::semantics::small_with_writeback("cto-delegated");
     let second = Mount::new(&c, "second", &[]);

@@ -129,6 +129,35 @@ fn programs_notice_neither_crashes_nor_upgrades() {
     c.wait_leases_returned();
 }
 
+#[test]
+fn a_successor_does_not_go_by_the_names_that_its_dead_predecessor_has_given() {
+    if !survives_crashes() {
+        return;
+    }
+    let c = small("takeover-names");
+    let mount = Mount::new(&c, "crashing", &[]);
+    for round in 0..3 {
+        let name = |directory: &str, file: &str| format!("{directory}{round}/{file}");
+        for directory in ["read", "make"] {
+            fs::create_dir(c.mnt(&name(directory, ""))).expect("made");
+            fs::write(c.mnt(&name(directory, "file")), "old").expect("written");
+        }
+        for directory in ["read", "make"] {
+            fs::metadata(mount.file(&name(directory, "file"))).expect("it exists");
+        }
+        crash(&mount.file(""), Signal::SIGKILL);
+        for directory in ["read", "make"] {
+            fs::rename(c.mnt(&name(directory, "")), c.mnt(&format!("old-{directory}{round}")))
+                .expect("moved");
+            fs::create_dir(c.mnt(&name(directory, ""))).expect("made");
+        }
+        fs::write(c.mnt(&name("read", "file")), "new").expect("written");
+        assert_eq!(fs::read_to_string(mount.file(&name("read", "file"))).expect("read"), "new");
+        fs::create_dir(mount.file(&name("make", "inner"))).expect("made");
+        assert!(c.mnt(&name("make", "inner")).exists(), "it was made in the directory that has moved");
+    }
+}
+
 /// Whether the open file gets an `fcntl` lock on this byte.
 fn locks_byte(file: &File, kind: i32, byte: i64) -> bool {
     let lock = flock { l_type: kind as i16, l_whence: 0, l_start: byte, l_len: 1, l_pid: 0 };

@@ -40,6 +40,7 @@ pub struct Locks {
     session: u32,
     last_epoch: u64,
     takeover_log: Option<Arc<TakeoverLog>>,
+    pub page_writer: Option<crate::call::PageWriter>,
 }
 
 #[derive(Default)]

@@ -31,6 +31,7 @@ pub struct Lock {
 #[strum(serialize_all = "kebab-case")]
 pub enum Wait {
     Lock,
+    Pages,
     Sync,
     Answer,
     /// The holder of a lock is down, and its session has not ended yet.
@@ -163,6 +164,10 @@ pub fn settle(cx: &mut Context, file: FileId) {
     }
 }
 
+pub fn pages_written(cx: &mut Context, request: u64) {
+    cx.requests.wake(RequestId(request), Ok(()));
+}
+
 pub struct ReportLocks {
     pub file: FileId,
     asked: Asked,
@@ -176,13 +181,25 @@ impl Kind for ReportLocks {
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         // A file that is being given back has nothing left to write, and its size is ahead in the log.
         if self.request.is_some() && self.needs_sync && !on(Mutant::UnlockBeforeSync) {
-            return task.call(cx, sync::Sync::new(self.file), Wait::Sync);
+            if cx.locks.page_writer.as_ref().is_some_and(|write| write(self.file, task.id().0)) {
+                return waits(Wait::Pages);
+            }
+            return resumes(Wait::Pages, Ok(()));
         }
         resumes(Wait::Sync, Ok(()))
     }
 
     /// A write that has failed is reported by `fsync` and `close`, not here.
-    fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+    fn resume(
+        &mut self,
+        cx: &mut Context,
+        task: &mut Task,
+        wait: Self::Wait,
+        ended: Ended,
+    ) -> Step<Self::Wait> {
+        if wait == Wait::Pages {
+            return task.call(cx, sync::Sync::new(self.file), Wait::Sync);
+        }
         if let Some(request) = self.request.take() {
             return task.ask(cx, MdsRequest::Locks(request), Wait::Answer);
         }

@@ -10,7 +10,7 @@
 
 use super::{Answer, PathCheck, delegate, metadata, names, open};
 use super::{Ended, Kind, Step, Task, done, spawn, waits};
-use crate::call::{Dentry, Freshness, OpenFile, Walked};
+use crate::call::{Dentry, Freshness, OpenFile, Permissions, Walked};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::file::Pages;
@@ -129,6 +129,7 @@ impl Kind for CheckPath {
 
 pub struct Revalidate {
     pub path: Vec<Dentry>,
+    pub permissions: Option<Permissions>,
 }
 
 impl Kind for Revalidate {
@@ -139,7 +140,9 @@ impl Kind for Revalidate {
     }
 
     fn resume(&mut self, _: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        done(ended.result::<PathCheck>()?.is_valid)
+        let PathCheck { is_valid, end } = ended.result()?;
+        let both = self.permissions.zip(end.as_ref().map(Permissions::of));
+        done(is_valid && both.is_none_or(|(known, now)| known.file != now.file || known == now))
     }
 }
 

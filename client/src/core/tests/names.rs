@@ -95,7 +95,7 @@ fn the_path_of_a_delegated_directory_is_checked_once() {
     let path = [(above, "d", DIRECTORY), (wire::ROOT, "above", above)].map(dentry);
     let mut rig = with_delegated(|_| ());
     let needs_request = |rig: &mut Rig| {
-        let check = rig.call(|done| Call::Revalidate { path: path.to_vec(), done });
+        let check = rig.call(|done| Call::Revalidate { path: path.to_vec(), permissions: None, done });
         let asks = !rig.asked().is_empty();
         if asks {
             rig.answer(Ok(MdsReply::Attr(FileAttr::unknown(above, FileKind::Directory))));
@@ -108,7 +108,7 @@ fn the_path_of_a_delegated_directory_is_checked_once() {
     assert!(!needs_request(&mut rig));
     rig.with(|cx| delegate::recalled(cx, DIRECTORY, LeaseId(9)));
     let before = rig.mds_requests();
-    rig.call(|done| Call::Revalidate { path: path.to_vec(), done });
+    rig.call(|done| Call::Revalidate { path: path.to_vec(), permissions: None, done });
     assert_eq!(rig.mds_requests(), before + 1, "the directory was given back");
 }
 
