@@ -204,6 +204,27 @@ fn a_drained_drive_is_erased_and_a_dropped_one_is_not() {
 }
 
 #[test]
+fn a_removed_host_erases_the_drives_that_its_removal_has_drained() {
+    let Some(site) = Site::new("setup-erase-host", 3, 4) else { return };
+    site.cluster(2, &["$D0", "$D1", "$D2 $D3"]);
+    let is_blank = |disk: usize| site.on(3, &format!("cmp -n 1G $D{disk} /dev/zero")).code == 0;
+    let [drained, dropped] = [3, 4];
+    site.kill(3, dropped);
+    site.on(1, &format!("pstorage rm-cs -f {dropped}")).ok();
+    site.on(3, "pstorage host remove host3 --erase 3").refused(&["is this host"]);
+    site.on(1, "pstorage host remove host3 --erase 3").refused(&["only on host3"]);
+    wait_until("the rebuild", TIMEOUT, || site.on(1, "pstorage health").code == 0);
+
+    let said = site.on(1, "pstorage host remove host3").ok().to_string();
+    let command = format!("pstorage host remove host3 --erase {drained}");
+    assert!(said.contains(&format!("{command}\n")) && said.contains("CS#4 is not erased"), "{said}");
+    let said = site.on(3, &command).ok().to_string();
+    assert!(said.contains("CS#4 is not erased") && !said.contains("CS#3 is not erased"), "{said}");
+    assert_eq!([2, 3].map(is_blank), [true, false]);
+    site.assert_intact();
+}
+
+#[test]
 fn disks_that_are_replaced_one_by_one_share_their_new_ssd() {
     let Some(site) = Site::new("setup-successors", 1, 5) else { return };
     site.json(1, "init c1 --replicas 1 --no-mount --no-volumed");

@@ -1,7 +1,7 @@
 //! Erases the drive of a chunk server that was drained, so that it shows nothing when it leaves the site.
 //!
 //! Invariant: only a device is erased that `add-disk` has formatted, that holds nothing but the server, and whose
-//! replicas this command has seen move elsewhere.
+//! replicas this command has seen move elsewhere. For a removed host, the command that has seen that names the servers.
 
 use super::chunk_server::LocalCs;
 use super::disk::Purpose;
@@ -20,18 +20,25 @@ const COUNTED_WITHIN: Duration = Duration::from_secs(900);
 
 /// [`LocalCs::retire`] for a server that was drained. Returns whether its drive is erased.
 pub fn retire_drained(setup: &Setup, server: &LocalCs) -> Outcome<bool> {
-    let device = own_device(setup, server)?;
+    let device = server.dir.as_ref().map(|dir| own_device(setup, dir)).transpose()?.flatten();
     server.retire(setup)?;
-    let Some(device) = device else { return Ok(false) };
+    Ok(device.is_some_and(|device| erase(setup, &device, || check_needless(setup))))
+}
+
+/// Returns whether the device is erased.
+pub fn erase(setup: &Setup, device: &BlockDevice, check: impl FnOnce() -> Outcome) -> bool {
     let what = format!("erase {} ({})", device.path.display(), human(device.bytes));
     // A repeated command can't tell a drain from a forced drop, so an error only skips the step.
     let mut failure = String::new();
-    let erase = || erase_if_needless(setup, &device).inspect_err(|why| failure.clone_from(why));
-    let erased = setup.steps.run(&what, erase);
+    let erase = || -> Outcome {
+        check()?;
+        Ok(device.erase()?)
+    };
+    let erased = setup.steps.run(&what, || erase().inspect_err(|why| failure.clone_from(why)));
     if erased.is_err() {
         setup.steps.skip(&what, &failure);
     }
-    Ok(erased.is_ok())
+    erased.is_ok()
 }
 
 /// For a server whose drive is not erased.
@@ -41,8 +48,8 @@ pub fn advice(cs: CsId) -> String {
     )
 }
 
-fn own_device(setup: &Setup, server: &LocalCs) -> Outcome<Option<BlockDevice>> {
-    let Some(dir) = &server.dir else { return Ok(None) };
+/// The device that holds nothing but the server in `dir`.
+pub fn own_device(setup: &Setup, dir: &Path) -> Outcome<Option<BlockDevice>> {
     Ok(retire::own_mount(setup, dir)?.and_then(|entry| {
         let mount = mounted_at(&entry.dir)?;
         let device = BlockDevice::open(Path::new(&mount.source)).ok()?;
@@ -51,12 +58,12 @@ fn own_device(setup: &Setup, server: &LocalCs) -> Outcome<Option<BlockDevice>> {
 }
 
 /// `rm-cs --force` on another host may have cut the drain short, which the master does not record.
-fn erase_if_needless(setup: &Setup, device: &BlockDevice) -> Outcome {
+pub fn check_needless(setup: &Setup) -> Outcome {
     await_fresh_counts(setup)?;
     if may_need_old_replicas(&Membership::ask(setup)?.stat.chunks) {
         return Err("some chunks are down to one replica or none".into());
     }
-    Ok(device.erase()?)
+    Ok(())
 }
 
 /// A large cluster shows the counts of its last complete pass, which may be from before the server left.

@@ -1,20 +1,26 @@
-//! `host remove` on the removed host itself: its units and mounts go, so that it boots without the cluster. No data is deleted.
+//! `host remove` on the removed host itself: its units and mounts go, so that it boots without the cluster. Only the
+//! drives of the named servers are erased: the host's key is revoked, so it can't ask which ones were drained.
 
 use super::disk::Purpose;
 use super::membership::{Membership, is_this_host};
 use super::refusal::{Refusal, unchanged};
-use super::{Setup, member, retire};
+use super::{Setup, chunk_server, erase, member, retire};
 use crate::Outcome;
 use crate::commands::services;
 use serde_json::json;
 use shards::text::at;
+use std::collections::BTreeSet;
 use std::path::Path;
-use wire::Status;
-use wire::ask;
+use wire::{CsId, Status, ask};
 
-pub fn leave(setup: &Setup, host: &str) -> Outcome {
+pub fn leave(setup: &Setup, host: &str, drained: &[CsId]) -> Outcome {
     let Setup { context, cluster, system, steps, .. } = setup;
     check_removed(setup, host).map_err(unchanged)?;
+    let local = chunk_server::of_host(setup)?;
+    let mut devices = Vec::new();
+    for (dir, control) in local.iter().filter(|(_, control)| drained.contains(&control.id)) {
+        devices.extend(erase::own_device(setup, dir)?.map(|device| (control.id, device)));
+    }
     member::stop_clients(setup)?;
     for server in services::of_host(context)? {
         let dir = &server.path;
@@ -27,6 +33,9 @@ pub fn leave(setup: &Setup, host: &str) -> Outcome {
             }
             services::unregister(context, dir)
         })?;
+    }
+    for (_, control) in local.iter().filter(|(_, control)| drained.contains(&control.id)) {
+        retire::clear_ssds(setup, control.id, &super::ssd::dirs_of(control));
     }
     let source = format!("pstorage://{cluster}");
     let is_disk = |dir: &Path| {
@@ -43,11 +52,16 @@ pub fn leave(setup: &Setup, host: &str) -> Outcome {
             retire::forget_mount(setup, &entry.dir)?;
         }
     }
-    let line = format!(
-        "This host has left cluster '{cluster}'. Its disks and {} keep their contents.",
+    devices.retain(|(_, device)| erase::erase(setup, device, || Ok(())));
+    let erased: Vec<CsId> = devices.iter().map(|(cs, _)| *cs).collect();
+    let mut lines = vec![format!(
+        "This host has left cluster '{cluster}'. {} keeps its contents.",
         context.cluster_dir()?.display()
-    );
-    setup.end(json!({ "host": host }), &[line])
+    )];
+    let all: BTreeSet<CsId> =
+        local.iter().map(|(_, control)| control.id).chain(drained.iter().copied()).collect();
+    lines.extend(all.into_iter().filter(|cs| !erased.contains(cs)).map(erase::advice));
+    setup.end(json!({ "host": host, "erased": erased }), &lines)
 }
 
 fn check_removed(setup: &Setup, host: &str) -> Outcome {

@@ -6,7 +6,7 @@ use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::sites::{Layout, Room};
-use super::{Common, Setup, address, chunk_server, idempotent, leave};
+use super::{Common, Setup, address, chunk_server, erase, idempotent, leave};
 use crate::commands::{maintenance, make_mds, volume};
 use crate::{Context, Outcome, parse_id};
 use admin::mds_link::MdsLink;
@@ -15,7 +15,7 @@ use serde_json::json;
 use std::net::SocketAddr;
 use wire::ask;
 use wire::mds_api::{CsInfo, CsStatus, MdsInfo, NodeInfo};
-use wire::{MdsId, Status};
+use wire::{CsId, MdsId, Status};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -34,6 +34,9 @@ pub struct Arguments {
     /// Do not ask before servers that are down are dropped. Without a terminal nothing is asked either.
     #[arg(short = 'y', long)]
     yes: bool,
+    /// On the removed host: erase the drives of these chunk servers. The removal has named those that it has drained.
+    #[arg(long, value_name = "CS", value_delimiter = ',', value_parser = |s: &str| parse_id("CS", s))]
+    erase: Vec<u32>,
     #[command(flatten)]
     network: NetworkCheck,
     #[command(flatten)]
@@ -58,7 +61,11 @@ pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
     let host = &arguments.host;
     let setup = &Setup::begin(context, None, &arguments.common)?;
     if is_this_host(host) {
-        return leave::leave(setup, host);
+        let drained: Vec<CsId> = arguments.erase.iter().map(|id| CsId((*id).into())).collect();
+        return leave::leave(setup, host, &drained);
+    }
+    if !arguments.erase.is_empty() {
+        return Err(format!("--erase works only on {host} itself, once it is removed. Nothing was changed"));
     }
     let membership = &Membership::ask(setup)?;
     let Plan { parts, mut removal, successor } = plan(setup, membership, arguments).map_err(unchanged)?;
@@ -79,13 +86,18 @@ pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
     }
     // The replicas of a host in maintenance are not rebuilt.
     member::end_maintenance(setup, host)?;
+    let mut drained = removal.to_drain();
     removal.run(setup)?;
     parts.nodes.iter().try_for_each(|node| member::revoke(setup, node))?;
     forget_clients(setup, host, !parts.nodes.is_empty())?;
     let cs: Vec<_> = parts.cs.iter().map(|info| info.cs).collect();
     let mds: Vec<_> = parts.mds.iter().map(|info| info.mds).collect();
     let nodes: Vec<_> = parts.nodes.iter().map(|info| info.node).collect();
-    setup.end(json!({ "host": host, "cs": cs, "mds": mds, "nodes": nodes }), &advice(setup, host, &parts)?)
+    if !drained.is_empty() && !setup.steps.is_dry_run() && erase::check_needless(setup).is_err() {
+        drained.clear();
+    }
+    let facts = json!({ "host": host, "cs": cs, "mds": mds, "nodes": nodes, "drained": drained });
+    setup.end(facts, &advice(setup, host, &parts, &drained)?)
 }
 
 fn plan(setup: &Setup, membership: &Membership, arguments: &Arguments) -> Outcome<Plan> {
@@ -209,12 +221,20 @@ fn forget_clients(setup: &Setup, host: &str, is_revoked: bool) -> Outcome {
     Ok(())
 }
 
-fn advice(setup: &Setup, host: &str, parts: &Parts) -> Outcome<Vec<String>> {
+fn advice(setup: &Setup, host: &str, parts: &Parts, drained: &[CsId]) -> Outcome<Vec<String>> {
     let mut link = setup.context.link()?;
     let stat = link.ask(ask::GetClusterStat)?;
     let mut lines = vec![format!(
         "{host} is removed. If its system stays in use, the same command there removes its units and mounts."
     )];
+    if !drained.is_empty() {
+        let ids = drained.iter().map(CsId::to_string).collect::<Vec<_>>().join(",");
+        lines.push(format!(
+            "To erase its drained drives too, run there instead: pstorage host remove {host} --erase {ids}"
+        ));
+    }
+    let is_undrained = |info: &&CsInfo| !drained.contains(&info.cs);
+    lines.extend(parts.cs.iter().filter(is_undrained).map(|info| erase::advice(info.cs)));
     if parts.nodes.is_empty() && link.node().is_some() {
         lines.push(format!("No key has the name {host}: see list-nodes, and use deauth-node."));
     }
