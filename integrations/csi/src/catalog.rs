@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! volumes/ID/data      an image, or a directory
+//! volumes/ID/staged-N  node N has the directory as its only writer, and has not unstaged it
 //! snapshots/ID/data    a clone of that
 //! tmp/                 volumes and snapshots that are being created or deleted; they enter and leave by one rename
 //! nodes/ID/            each node that has run the driver
@@ -28,6 +29,8 @@ use tonic::Status;
 const RECORD: &str = "user.csi.record";
 /// Followed by the node's id.
 const ATTACHMENT: &str = "user.csi.node.";
+/// Followed by the node's id. It is a directory, so that an administrator needs no tool to remove it.
+const STAGED: &str = "staged-";
 const FORMATTING: &str = "user.csi.formatting";
 const MAX_XATTR_BYTES: usize = 64 << 10;
 const MAX_ID_BYTES: usize = 100;
@@ -335,6 +338,36 @@ impl Item {
         self.dir.remove(&attachment_name(node))
     }
 
+    /// A revocation ends only open descriptors, and a pod can open a directory's files again. So the node says when it has
+    /// no such pod any more.
+    pub fn mark_staged(&self, node: &str) -> Outcome {
+        let mark = self.path().join(staged_name(node));
+        DirBuilder::new().recursive(true).create(&mark).map_err(at(&mark))?;
+        self.sync()
+    }
+
+    pub fn unmark_staged(&self, node: &str) -> Outcome {
+        let mark = self.path().join(staged_name(node));
+        none_if_missing(fs::remove_dir(&mark), &mark)?;
+        self.sync()
+    }
+
+    /// Fails while the pods of another node may still write to a directory that they were to have alone.
+    pub fn check_unstaged_elsewhere(&self, node: &str) -> Outcome {
+        let names = names_in(self.path())?;
+        let Some(mark) = names.iter().find(|name| name.starts_with(STAGED) && **name != staged_name(node))
+        else {
+            return Ok(());
+        };
+        Err(Status::failed_precondition(format!(
+            "pods on node {} may still write to {}: wait for that node, or else power it off or fence it \
+             ('pstorage host fence'), and then run 'rmdir {}' on any node",
+            &mark[STAGED.len()..],
+            self.id,
+            self.path().join(mark).display()
+        )))
+    }
+
     /// Whether the image holds nothing but the work of a mkfs that may not have finished.
     pub fn is_formatting(&self) -> Outcome<bool> {
         Ok(self.dir.get(FORMATTING)?.unwrap_or(false))
@@ -351,6 +384,10 @@ impl Item {
             Err(error) => Err(at(self.path())(error)),
         }
     }
+}
+
+fn staged_name(node: &str) -> String {
+    format!("{STAGED}{}", id_of(node))
 }
 
 fn attachment_name(node: &str) -> String {

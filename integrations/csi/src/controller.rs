@@ -156,6 +156,7 @@ impl Controller {
                 )));
             }
         }
+        volume.check_unstaged_elsewhere(node)?;
         let token = RandomState::new().hash_one(SystemTime::now());
         volume.save_attachment(&Attachment { node: node.into(), access, token, is_detaching: false })?;
         Ok(Empty {})

@@ -1,5 +1,5 @@
 //! The node service. Staging an image attaches a device and mounts its file system; publishing is a bind mount of
-//! that file system, of the device, or of a directory on the cluster's mount. Undoing both never asks the cluster.
+//! that file system, of the device, or of a directory on the cluster's mount. Undoing both works without the cluster.
 
 use crate::catalog::Collection::Volumes;
 use crate::catalog::{Attachment, Catalog, Item, Kind, is_id};
@@ -150,6 +150,11 @@ impl Node {
             },
         };
         self.state.save(&staged)?;
+        if is_sole_writer(&staged) {
+            // In this order: the controller removes the attachment before it looks for the mark.
+            volume.mark_staged(&self.name)?;
+            self.check_not_fenced(volume, &staged)?;
+        }
         if kind == Kind::Image {
             // The orchestrator need not unstage after a failure, and a forgotten device would keep the lease.
             self.stage_image(volume, &mut staged).inspect_err(|_| {
@@ -276,7 +281,16 @@ impl Node {
             let (id, target) = (&staged.id, target.display());
             return Err(Status::failed_precondition(format!("{id} is still published at {target}")));
         }
-        self.release(staged).and_then(|()| self.state.remove(&staged.id))
+        self.release(staged)?;
+        let unmark =
+            || self.catalog.find(Volumes, &staged.id)?.map_or(Ok(()), |it| it.unmark_staged(&self.name));
+        // The mount may be dead. The mark then stays, and the controller tells how to remove it.
+        if is_sole_writer(staged)
+            && let Err(status) = unmark()
+        {
+            eprintln!("can't tell other nodes that {} is unstaged: {}", staged.id, status.message());
+        }
+        self.state.remove(&staged.id)
     }
 
     fn release(&self, staged: &Staged) -> Outcome {
@@ -445,6 +459,11 @@ impl Node {
         }
         Ok(Capacity { bytes })
     }
+}
+
+/// Whether it is a directory that only this node may write to.
+fn is_sole_writer(staged: &Staged) -> bool {
+    staged.kind == Kind::Directory && !staged.access.is_multi_node() && !staged.access.is_read_only()
 }
 
 fn key_user(id: &str) -> String {

@@ -90,6 +90,29 @@ fn a_node_that_has_lost_a_volume_writes_no_more() {
 }
 
 #[test]
+fn a_directory_of_one_node_moves_only_when_its_pods_can_not_write_any_more() {
+    let Some(site) = Site::new() else { return };
+    let (controller, [old, new]) = (&site.controller, &site.nodes);
+    let directory = mounted("pstorage", SINGLE_NODE_WRITER);
+    site.create(&creating("a", 32, &directory));
+    let attach = |node: &Plugin| controller.act("ControllerPublishVolume", &node.attaching("a", &directory));
+    write_synced(&site.start_pod(old, "a", &directory).join("file"), "first").unwrap();
+
+    // Kubernetes gives the node up, but its pod still runs. Later the node is back, and ends it.
+    controller.act("ControllerUnpublishVolume", &old.detaching("a")).unwrap();
+    assert!(refused(attach(new), Code::FailedPrecondition).contains("node1"));
+    site.stop_pod(old, "a");
+    assert_eq!(fs::read_to_string(site.start_pod(new, "a", &directory).join("file")).unwrap(), "first");
+
+    // This node never comes back.
+    controller.act("ControllerUnpublishVolume", &new.detaching("a")).unwrap();
+    let why = refused(attach(old), Code::FailedPrecondition);
+    let (mark, _) = why.split_once("'rmdir ").and_then(|(_, rest)| rest.split_once('\'')).unwrap();
+    fs::remove_dir(mark).unwrap();
+    attach(old).unwrap();
+}
+
+#[test]
 fn a_volume_moves_off_a_node_that_does_not_answer() {
     let Some(site) = Site::new() else { return };
     let [old, new] = &site.nodes;
