@@ -342,8 +342,10 @@ impl Item {
     /// no such pod any more.
     pub fn mark_staged(&self, node: &str) -> Outcome {
         let mark = self.path().join(staged_name(node));
-        DirBuilder::new().recursive(true).create(&mark).map_err(at(&mark))?;
-        self.sync()
+        match fs::create_dir(&mark) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(at(&mark)(error)),
+            _ => self.sync(),
+        }
     }
 
     pub fn unmark_staged(&self, node: &str) -> Outcome {

@@ -61,7 +61,7 @@ pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
     let host = &arguments.host;
     let setup = &Setup::begin(context, None, &arguments.common)?;
     if is_this_host(host) {
-        let drained: Vec<CsId> = arguments.erase.iter().map(|id| CsId((*id).into())).collect();
+        let drained: Vec<CsId> = arguments.erase.iter().copied().map(CsId).collect();
         return leave::leave(setup, host, &drained);
     }
     if !arguments.erase.is_empty() {
