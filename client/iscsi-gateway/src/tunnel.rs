@@ -45,7 +45,7 @@ impl Cipher {
 }
 
 /// Fails at the end of the stream.
-fn read_some<'a>(mut from: impl Read, room: &'a mut [u8]) -> io::Result<&'a [u8]> {
+fn read_some(mut from: impl Read, room: &mut [u8]) -> io::Result<&[u8]> {
     loop {
         match from.read(room) {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
