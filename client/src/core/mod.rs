@@ -227,8 +227,9 @@ impl ClientCore {
     /// Keeps this takeover log. If it is that of a predecessor, the client goes on in its session, and must be told
     /// [`crate::call::Takeover::Adopt`] before any call on a file.
     pub fn with_takeover_log(mut self, takeover_log: Arc<TakeoverLog>) -> ClientCore {
-        let process = takeover_log.only(Kind::Process).map_or(0, |last| last.word(0) + 1);
-        takeover_log.put(Kind::Process, 0, &[process], &[]);
+        let last = takeover_log.only(Kind::Process);
+        let (process, blind_at_ms) = last.map_or((0, 0), |last| (last.word(0) + 1, last.word(1)));
+        takeover_log.put(Kind::Process, 0, &[process, blind_at_ms], &[]);
         let (number, generation) = (process << NUMBER_BITS, process << GENERATION_BITS);
         let is_successor =
             self.session.keep_in(session::SessionRecord::new(takeover_log.clone()), number, generation);

@@ -44,11 +44,15 @@ struct State {
     retries: Retries,
     /// Until then the kernel may use what a predecessor has given it, which `dentries` lacks.
     blind_until: Option<Instant>,
+    /// Meanwhile a path that `dentries` lacks is walked again.
+    refuses_unknown: bool,
 }
 
 impl State {
     fn is_blind_to(&self, file: FileId, now: Instant) -> bool {
-        self.blind_until.is_some_and(|until| now < until) && !self.dentries.is_rooted(file)
+        self.refuses_unknown
+            && self.blind_until.is_some_and(|until| now < until)
+            && !self.dentries.is_rooted(file)
     }
 }
 
@@ -223,8 +227,9 @@ impl Names {
     }
 
     /// The predecessor has died with its mirror: what the kernel has cached can't be expired, only waited out.
-    pub fn begin_blind(&self) {
-        self.state().blind_until = Some(Instant::now() + TTL);
+    pub fn begin_blind(&self, refuses_unknown: bool) {
+        let mut state = self.state();
+        (state.blind_until, state.refuses_unknown) = (Some(Instant::now() + TTL), refuses_unknown);
     }
 
     // Checks.
@@ -232,7 +237,7 @@ impl Names {
     /// Whether the kernel may have reached one of these nodes by names that only a predecessor knew.
     pub fn is_blind_to(&self, files: &[FileId]) -> bool {
         let state = self.state();
-        state.blind_until.is_some() && files.iter().any(|file| state.is_blind_to(*file, Instant::now()))
+        state.refuses_unknown && files.iter().any(|file| state.is_blind_to(*file, Instant::now()))
     }
 
     pub fn permissions(&self, file: FileId) -> Option<Permissions> {

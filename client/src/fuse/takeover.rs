@@ -17,6 +17,7 @@ use super::pages::KernelPages;
 use crate::call::{Call, Takeover};
 use crate::cluster::Cluster;
 use crate::takeover_log::{Kind, Record, TakeoverLog, mode_in, word_at};
+use nix::time::ClockId;
 use shards::ring::Mailbox;
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -35,6 +36,8 @@ const PAUSES_MS: [u64; 4] = [500, 500, 1000, 3000];
 const BETWEEN_PAUSES: Duration = Duration::from_secs(1);
 /// Requests that may wait for other programs get this long to end. Then they are left to the successor.
 const PARK_AFTER: Duration = Duration::from_millis(50);
+/// This long after a blind process has begun, the calls that it has refused have come again.
+const SECOND_WALKS_END_MS: u64 = 3000;
 const MOUNT_WORDS: usize = 4;
 
 /// What all lanes share.
@@ -154,8 +157,15 @@ pub(super) fn restore(
     takeover_log.remove(Kind::Dentries, 0);
     parked.iter().for_each(|request| takeover_log.remove(Kind::Parked, request.key));
     let Some(handed_over) = handed_over else {
-        if takeover_log.only(Kind::Process).is_some_and(|process| process.word(0) > 0) {
-            names.begin_blind();
+        if let Some(process) = takeover_log.only(Kind::Process).filter(|process| process.word(0) > 0) {
+            // A call that a blind predecessor has refused may be in its second walk, and would fail if refused again.
+            let now = ClockId::CLOCK_MONOTONIC.now().expect("Linux has this clock");
+            let now_ms = Duration::from(now).as_millis() as u64;
+            let refuses = now_ms > process.word(1) + SECOND_WALKS_END_MS;
+            if refuses {
+                takeover_log.put(Kind::Process, 0, &[process.word(0), now_ms], &[]);
+            }
+            names.begin_blind(refuses);
         }
         // The kernel may have pages of writes that were lost, or of a file whose lease was being given up.
         succession.inherited.iter().for_each(|handle| pages.forget(FileId(handle.word(0))));

@@ -135,8 +135,8 @@ fn a_successor_does_not_go_by_the_names_that_its_dead_predecessor_has_given() {
         return;
     }
     let c = small("takeover-names");
-    let mount = Mount::new(&c, "crashing", &[]);
     for round in 0..3 {
+        let mount = Mount::new(&c, &format!("crashing{round}"), &[]);
         let name = |directory: &str, file: &str| format!("{directory}{round}/{file}");
         for directory in ["read", "make"] {
             fs::create_dir(c.mnt(&name(directory, ""))).expect("made");

@@ -260,7 +260,9 @@ fn check_stopped_on(target: &Target, host: &str, is_dead: bool) -> Result {
 /// Refuses LUNs that initiators could not tell from each other, or from those of a started target.
 fn check_serials(store: &Store, target: &Target) -> Result {
     let iqn = &target.iqn;
-    for other in store.targets()?.iter().filter(|other| other.is_started() || other.iqn == *iqn) {
+    // A damaged record must not keep other targets from starting.
+    let readable = store.iqns()?.into_iter().filter_map(|iqn| store.target(&iqn).ok());
+    for other in readable.filter(|other| other.is_started() || other.iqn == *iqn) {
         for lun in &target.luns {
             other.check_serial(iqn, lun).map_err(|error| {
                 let command = format!("pstorage-iscsi lun-set -t {iqn} -l {} --serial NEW", lun.lun);
