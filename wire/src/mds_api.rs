@@ -494,6 +494,10 @@ pub enum MdsRequest {
         room: String,
     },
     Audit(Box<AuditRequest>),
+    /// Checks whether the other chunk servers have room for all that these hold. Changes nothing.
+    DrainsFit {
+        servers: Vec<CsId>,
+    },
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);

@@ -162,7 +162,7 @@ impl Master {
         self.tell_moved_primaries(&own, cx);
         for (chunk, outcome) in own {
             tracing::debug!(chunk = chunk.0, ?outcome, "repair_change");
-            self.health.loops.change_done(chunk, outcome, cx.now());
+            self.health.loops.change_done(chunk, outcome, cx.state, cx.now());
             self.repair.change_done(chunk, cx.state);
         }
         for group in groups {

@@ -200,13 +200,19 @@ impl Master {
             }
             MdsRequest::RemovalStat { cs } => removal::stat(*cs, &self.repair, self.registry.servers(cx)),
             // A new master does not know yet which servers are up.
-            MdsRequest::MayRemoveCs { .. }
+            MdsRequest::MayRemoveCs { .. } | MdsRequest::DrainsFit { .. }
                 if self.registry.in_grace(cx.now()) && !read.deadline.is_over(cx.now()) =>
             {
                 return self.await_servers(read.requester, request.clone(), read.deadline, cx);
             }
             MdsRequest::MayRemoveCs { cs, force } => {
                 match self.removals.may_remove(*cs, *force, self.registry.servers(cx), cx.pace) {
+                    Some(verdict) => verdict.map_or_else(MdsReply::from, |()| MdsReply::Done),
+                    None => return self.await_tick(read.requester, request.clone(), read.deadline, cx),
+                }
+            }
+            MdsRequest::DrainsFit { servers } => {
+                match self.removals.drains_fit(servers, self.registry.servers(cx), cx.pace) {
                     Some(verdict) => verdict.map_or_else(MdsReply::from, |()| MdsReply::Done),
                     None => return self.await_tick(read.requester, request.clone(), read.deadline, cx),
                 }

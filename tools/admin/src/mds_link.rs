@@ -389,6 +389,7 @@ impl MdsLink {
             request,
             MdsRequest::RemoveCs { .. }
                 | MdsRequest::MayRemoveCs { .. }
+                | MdsRequest::DrainsFit { .. }
                 | MdsRequest::Maintenance(_)
                 | MdsRequest::Hosts(_)
         );

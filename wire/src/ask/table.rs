@@ -392,6 +392,7 @@ requests! {
 requests! {
     NewCs { host: String, nonce: [u8; 16] } = M::NewCs => CsId { Plain(R::NewCs { cs }) => cs };
     MayRemoveCs { cs: CsId, force: bool } = M::MayRemoveCs;
+    DrainsFit { servers: Vec<CsId> } = M::DrainsFit;
     RemoveCs { cs: CsId, force: bool } = M::RemoveCs;
     CancelRemoval { cs: CsId } = M::CancelRemoval;
     GetRemovalStat { cs: CsId } = M::RemovalStat => RemovalStat { Plain(R::Removal(stat)) => stat };

@@ -56,6 +56,7 @@ macro_rules! message_levels {
 //     Self::Hosts(request) if matches!(**request, HostRequest::Name { .. }) => L10,
 message_levels! {
     MdsRequest {
+        Self::DrainsFit { .. } => L10,
         Self::Mirror(request) if matches!(**request, MirrorRequest::Keep { .. } | MirrorRequest::SetConflict { .. }) => L10,
         Self::Rights(request) if matches!(
             **request,

@@ -289,6 +289,7 @@ impl MdsRequest {
 
             // These name files anywhere in the cluster.
             R::WhatIf(_) | R::Salvage(_) => Permission::of(ADMIN),
+            R::DrainsFit { .. } => Permission::of(ADMIN),
             R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } | R::MayRemoveCs { .. } => Permission::of(ADMIN),
             R::ReportBadReplica { .. } | R::RemoveMds { .. } | R::SetConfig { .. } | R::RemoveCs { .. }
             | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes

@@ -12,6 +12,10 @@ filled_structs! {
     LogHash { hash, tag }
 }
 
+fn drains() -> Vec<Sample> {
+    variants!(MdsRequest: DrainsFit { servers })
+}
+
 fn log_hashes() -> Vec<Sample> {
     let filler = &mut Filler::default();
     let write = fill!(filler, ArchiveCommand::WriteHashed { slot, offset, bytes, head });
@@ -25,7 +29,7 @@ fn log_hashes() -> Vec<Sample> {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), tokens(), super::mirrors::guard_samples()].concat()
+    [log_hashes(), drains(), tokens(), super::mirrors::guard_samples()].concat()
 }
 
 fn tokens() -> Vec<Sample> {

@@ -18,3 +18,4 @@ pub mod salvage;
 pub mod scan_budget;
 pub mod scheduler;
 pub mod sets;
+pub mod sizes;

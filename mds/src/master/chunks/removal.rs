@@ -1,15 +1,16 @@
 //! Removal of chunk servers: whether it is possible, its start and its end. The replicas are moved by repair
 //! ([`super::placement::Deviation`]).
 
+mod rehearsal;
+
 use super::coding::needs::Needs;
 use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
-use super::placement::{self, Claim, CsView};
+use super::placement::{self, CsView};
 use super::repair::Repair;
 use crate::master::servers::Servers;
 use crate::server::{Context, Pace, Requester, Waiter};
-use crate::state::{
-    ChunkView, CodingOp, Command, CsRecord, Internal, Refusal, SetAction, SetChange, queries,
-};
+use crate::state::{ChunkView, CodingOp, Command, CsRecord, Internal, Refusal, SetAction, SetChange};
+use rehearsal::Rehearsal;
 use shards::{Timestamp, plural};
 use std::collections::BTreeMap;
 use wire::mds_api::{MdsReply, RemovalStat};
@@ -26,6 +27,8 @@ const FORGOTTEN_AT_ONCE: usize = 16_384;
 #[derive(Default)]
 pub struct Removals {
     scans: DependenceScans,
+    /// By the servers that were asked about, with the time of the last try.
+    rehearsals: BTreeMap<Vec<CsId>, (Rehearsal, Timestamp)>,
     drops: BTreeMap<CsId, Dropping>,
 }
 
@@ -79,12 +82,32 @@ impl Removals {
         servers: Servers<'_>,
         pace: Pace,
     ) -> Option<Result<(), Refusal>> {
+        let room = if force { Ok(()) } else { self.rehearse(&[cs], servers, pace)? };
         let dependence = self.scans.advance(&[cs], servers, pace)?;
+        self.rehearsals.remove(&[cs][..]);
         let verdict = match force {
             true => can_drop(servers, cs, &dependence),
-            false => can_drain(servers, cs, &dependence),
+            false => can_drain(servers, cs, room, &dependence),
         };
         Some(verdict.and_then(|()| super::coding::check_removal(cs, force, &dependence, servers)))
+    }
+
+    /// Whether the others have room for all that these servers hold. `None` if the request has to be tried again.
+    pub fn drains_fit(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Result<(), Refusal>> {
+        // A request may name a server twice, or any number that don't exist.
+        let of: Vec<CsId> = servers.state.cluster().cs_list().map(|(cs, _)| cs).filter(|cs| of.contains(cs)).collect();
+        let room = self.rehearse(&of, servers, pace)?;
+        self.rehearsals.remove(&of);
+        Some(room)
+    }
+
+    /// The rehearsal stays, so that a request which has other checks to wait for does not begin it anew.
+    fn rehearse(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Result<(), Refusal>> {
+        self.rehearsals.retain(|_, (_, tried_at)| servers.now.since(*tried_at) < ABANDONED_AFTER);
+        let begin = || (Rehearsal::new(of, servers), servers.now);
+        let (rehearsal, tried_at) = self.rehearsals.entry(of.to_vec()).or_insert_with(begin);
+        *tried_at = servers.now;
+        Some(has_room(of, rehearsal.advance(servers, pace)?))
     }
 
     /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is
@@ -224,7 +247,7 @@ fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(
 }
 
 /// Whether everything it holds can go elsewhere.
-fn can_drain(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(), Refusal> {
+fn can_drain(servers: Servers<'_>, cs: CsId, room: Result<(), Refusal>, dependence: &Dependence) -> Result<(), Refusal> {
     is_known(servers, cs)?;
     let is_there = servers.fitness(cs).serves();
     if !is_there && let Some((count, example)) = described(dependence.last, servers) {
@@ -235,7 +258,7 @@ fn can_drain(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<
         return Err(Refusal { status: Status::InvalidArgument, detail });
     }
     let others: Vec<CsView> = servers.candidates().into_iter().filter(|v| v.cs != cs).collect();
-    has_room(servers, cs, &others)?;
+    room?;
     has_domains(servers, cs, &others, dependence)
 }
 
@@ -253,38 +276,25 @@ fn described(chunks: Chunks, servers: Servers<'_>) -> Option<(u64, String)> {
     chunks.example.map(|file| (chunks.count, servers.state.path_of(file)))
 }
 
-fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
-    // Other servers that are being removed need the same room.
-    let leaving = servers.state.cluster().cs_list().filter(|(other, r)| r.draining || *other == cs);
-    let leaving = leaving.map(|(other, _)| bytes_to_move(servers, other));
-    let (used, shared) = leaving.fold((0, 0), |sum, of_one| (sum.0 + of_one.0, sum.1 + of_one.1));
-    let moving = used + shared;
-    let room: u64 = others.iter().map(|view| view.room_for(Claim::Repair)).sum();
-    if servers.state.chunks().replica_count(cs) == 0 || moving <= room {
+fn has_room(of: &[CsId], outcome: rehearsal::Outcome) -> Result<(), Refusal> {
+    if outcome.missing == 0 {
         return Ok(());
     }
-    let as_copies = match shared {
-        0 => String::new(),
-        _ => format!(" ({} MB elsewhere, where clones no longer share data)", moving >> 20),
+    let names = of.iter().map(|cs| format!("CS#{cs}")).collect::<Vec<_>>().join(", ");
+    let (others, place) = match outcome.barred_by {
+        Some(domain) => (
+            format!("the chunk servers that may take this data with failure-domain={domain}"),
+            " in the same or a new failure domain",
+        ),
+        None => ("the remaining chunk servers".into(), ""),
     };
     let detail = format!(
-        "CS#{cs}, with others that are being removed, holds {} MB{as_copies}, and the remaining servers have \
-             free space for {} MB: add a chunk server, or delete data",
-        used >> 20,
-        room >> 20
+        "draining {names} would move {} MB, and {others} lack {} MB of free space for that: add a chunk \
+         server{place}, or delete data",
+        outcome.moved.div_ceil(1 << 20),
+        outcome.missing.div_ceil(1 << 20)
     );
     Err(Refusal { status: Status::NoSpace, detail })
-}
-
-/// The bytes that the replicas on a server still fill, and those that clones among them save by sharing and would take
-/// elsewhere, because their related clones are unknown. A dead server does not report that it holds less and less.
-fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
-    let (space, chunks) = (servers.registry.space(cs), servers.state.chunks().replica_count(cs));
-    let of = |bytes: u64, some: u64| bytes / space.chunks.max(chunks).max(1) * some;
-    let held = servers.state.chunks().on_server(cs, ChunkId(0));
-    let unrelated = held.take_while(|c| !queries::knows_related_clones(servers.state, *c));
-    let unrelated = if space.shared_bytes == 0 { 0 } else { unrelated.count() as u64 };
-    (of(space.used_bytes(), chunks), of(space.shared_bytes, unrelated))
 }
 
 /// Whether the others are in as many failure domains as its chunks need, or at least as many as there are now.

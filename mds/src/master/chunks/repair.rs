@@ -38,6 +38,7 @@ mod targets;
 mod world;
 
 use world::Version;
+pub use levels::{FAR_ABOVE, Level, lowers_imbalance};
 pub use world::World;
 
 use crate::master::chunks::placement::Claim;

@@ -65,7 +65,36 @@ impl Counts {
     }
 }
 
+/// What the moves that its reports may not show yet do to one server.
+#[derive(Clone, Copy, Default)]
+pub struct Flow {
+    pub freed_bytes: u64,
+    pub taken_bytes: u64,
+}
+
+#[derive(Clone, Default)]
+pub struct Flows(BTreeMap<CsId, Flow>);
+
+impl Flows {
+    pub fn add(&mut self, from: CsId, to: CsId, flow: Flow) {
+        self.0.entry(from).or_default().freed_bytes += flow.freed_bytes;
+        self.0.entry(to).or_default().taken_bytes += flow.taken_bytes;
+    }
+
+    /// With the moves of the other kind.
+    pub fn on(&self, cs: CsId, others: &Flows) -> Flow {
+        let [one, other] = [self, others].map(|flows| flows.0.get(&cs).copied().unwrap_or_default());
+        Flow {
+            freed_bytes: one.freed_bytes + other.freed_bytes,
+            taken_bytes: one.taken_bytes + other.taken_bytes,
+        }
+    }
+}
+
 pub struct Scheduler {
+    /// Replicas and fragments even out the same servers, so the moves of each kind count those of the other.
+    pub replica_moves: Flows,
+    pub fragment_moves: Flows,
     limits: Limits,
     from: BTreeMap<Source, Counts>,
     to: BTreeMap<CsId, Counts>,
@@ -74,7 +103,8 @@ pub struct Scheduler {
 
 impl Scheduler {
     pub fn new(limits: Limits) -> Scheduler {
-        Scheduler { limits, from: BTreeMap::new(), to: BTreeMap::new(), all: Counts::default() }
+        let (replica_moves, fragment_moves, from, to, all) = Default::default();
+        Scheduler { replica_moves, fragment_moves, limits, from, to, all }
     }
 
     /// Counts a copy that runs or begins. A fragment is computed from many servers, and has no source.

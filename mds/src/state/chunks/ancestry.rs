@@ -98,7 +98,7 @@ impl Ancestry {
         std::iter::from_fn(move || rest.pop().inspect(|next| rest.extend(self.forks_of(*next))))
     }
 
-    pub(in crate::state) fn forks_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
+    pub fn forks_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
         self.forks.range((original, ChunkId(0))..=(original, ChunkId(u64::MAX))).map(|(_, fork)| *fork)
     }
 

@@ -51,6 +51,10 @@ pub fn chunk_sizes(state: &State) -> Vec<u32> {
     sizes
 }
 
+pub fn chunk_bytes_of(state: &State, file: FileId) -> u32 {
+    state.namespace().get(file).map_or(0, |inode| inode.chunk_bytes)
+}
+
 pub fn footprint(namespace: &Namespace, file: FileId) -> Footprint {
     namespace.get(file).map(Footprint::of).unwrap_or_default()
 }

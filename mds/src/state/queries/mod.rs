@@ -53,7 +53,7 @@ pub(crate) use families::{
     knows_related_clones,
 };
 pub(crate) use files::{
-    chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,
+    chunk_bytes_of, chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,
     properties_of, truncation_step,
 };
 pub(super) use files::{path_below, start_of_step};

@@ -5,8 +5,10 @@ use super::refusal::Refusal;
 use super::{Setup, idempotent};
 use crate::commands::remove;
 use crate::{Context, Outcome};
+use admin::mds_link::MdsLink;
 use shards::plural;
 use wire::ask;
+use wire::level::Feature;
 use wire::mds_api::{CsInfo, CsStatus};
 
 #[derive(Default)]
@@ -36,19 +38,19 @@ impl Removal {
             return Err(Refusal::RemovalNeedsAdmin.into());
         }
         let mut link = setup.context.link()?;
-        let mut ask = |servers: &[CsInfo], force| -> Outcome {
-            servers.iter().try_for_each(|info| Ok(idempotent::may_remove_cs(&mut link, info.cs, force)?))
+        let ask = |link: &mut MdsLink, servers: &[CsInfo], force| -> Outcome {
+            servers.iter().try_for_each(|info| Ok(idempotent::may_remove_cs(link, info.cs, force)?))
         };
-        match ask(&self.to_drain, false).and_then(|()| Ok(self.check_together(membership)?)) {
+        match ask(&mut link, &self.to_drain, false).and_then(|()| self.check_together(&mut link, membership)) {
             Err(_) if force => self.to_drop.append(&mut self.to_drain),
             drains => drains?,
         }
-        ask(&self.to_drop, true)?;
+        ask(&mut link, &self.to_drop, true)?;
         Ok(self)
     }
 
-    /// The master judges each server alone, for which the other disks of its host would do.
-    fn check_together(&self, membership: &Membership) -> Result<(), Refusal> {
+    /// The master has judged each server alone, for which the other disks of its host would do.
+    fn check_together(&self, link: &mut MdsLink, membership: &Membership) -> Outcome {
         if self.to_drain.len() < 2 || self.to_drain.iter().all(|info| info.replicas == 0) {
             return Ok(());
         }
@@ -57,7 +59,10 @@ impl Removal {
         let stays =
             |info: &&CsInfo| self.to_drain.iter().chain(&self.to_drop).all(|other| other.cs != info.cs);
         match unmet(&membership.members().filter(stays).cloned().collect::<Vec<_>>()) {
-            Some(why) if unmet(&membership.stat.cs).is_none() => Err(Refusal::TooFewLeft(why)),
+            Some(why) if unmet(&membership.stat.cs).is_none() => Err(Refusal::TooFewLeft(why).into()),
+            _ if link.cluster_info().level.has(Feature::DrainsFit) => {
+                Ok(link.ask(ask::DrainsFit { servers: self.to_drain() })?)
+            }
             _ => Ok(()),
         }
     }

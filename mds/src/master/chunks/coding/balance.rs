@@ -2,15 +2,16 @@
 //! than `mds.balance.margin`.
 //!
 //! Invariants:
-//! - a move for space brings two servers closer even if all moves before it are complete, which their reports may not show
-//!   yet. So moves come to an end;
+//! - a move for space lowers the imbalance, as one of a replica does ([`lowers_imbalance`]). So moves come to an end;
 //! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far;
 //! - while [`UNDERFULL`] servers are being filled, and from a stand-in for a vacant ring position, it goes only to
 //!   underfull servers.
 
 use super::World;
 use crate::master::chunks::placement::{BasePolicy, Claim, CsView, Deviation, UNDERFULL};
-use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::chunks::repair::{FAR_ABOVE, Level, lowers_imbalance};
+use crate::master::chunks::scheduler::{Flow, Flows, Priority, Scheduler};
+use crate::master::chunks::sizes::Cost;
 use crate::state::config;
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +26,6 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Moves onto copysets change the levels, so those for space wait until there has been none for so long: two scans.
 const AFTER_CONVERGENCE: Duration = Duration::from_secs(5);
 
-/// In margins.
-const FAR_ABOVE: f64 = 2.0;
 /// The emptiest servers of a tier that are tried.
 const MAX_TARGETS: usize = 32;
 /// In a large cluster, levels are measured once in this time for each server.
@@ -35,7 +34,7 @@ const PAUSE_PER_SERVER: Duration = Duration::from_micros(200);
 struct Move {
     from: CsId,
     to: CsId,
-    bytes: u64,
+    flow: Flow,
     has_ended: bool,
     counts_until: Timestamp,
 }
@@ -55,16 +54,24 @@ pub(super) struct Balance {
     /// The servers that are fuller than another by more than the margin.
     too_full: Vec<CsId>,
     moves: Vec<Move>,
+    /// Their sums.
+    flows: Flows,
 }
 
 impl Balance {
     /// The used share of a server's space, after its moves.
     fn level(&self, view: &CsView) -> f64 {
-        let sum = |is_its: &dyn Fn(&Move) -> bool| {
-            self.moves.iter().filter(|m| is_its(m)).map(|m| m.bytes as f64).sum::<f64>()
-        };
-        let used = view.total_bytes.saturating_sub(view.free_bytes) as f64;
-        (used + sum(&|m| m.to == view.cs) - sum(&|m| m.from == view.cs)) / view.total_bytes.max(1) as f64
+        let flow = self.flows.on(view.cs, &Flows::default());
+        let used = view.total_bytes.saturating_sub(view.free_bytes) + flow.taken_bytes;
+        used.saturating_sub(flow.freed_bytes) as f64 / view.total_bytes.max(1) as f64
+    }
+
+    /// Forgets the moves that the reports include, and tells the scheduler of the others.
+    pub fn occupy(&mut self, scheduler: &mut Scheduler, now: Timestamp) {
+        self.moves.retain(|m| now < m.counts_until);
+        self.flows = Flows::default();
+        self.moves.iter().for_each(|m| self.flows.add(m.from, m.to, m.flow));
+        scheduler.fragment_moves = self.flows.clone();
     }
 
     /// `is_calm`: nothing is being repaired.
@@ -74,7 +81,6 @@ impl Balance {
             return;
         }
         self.measure_at = now.after(PAUSE_PER_SERVER * views.len() as u32);
-        self.moves.retain(|m| now < m.counts_until);
         self.too_full.clear();
         let is_calm = is_calm && views.values().all(|view| !view.leaving);
         let percent = if is_calm {
@@ -138,7 +144,10 @@ impl Balance {
             return None;
         }
         if base.uses_copysets() && pool.is_outside_copysets(policy, set) {
-            let has_room = |to: &CsView| to.room_for(Claim::Rebalance) > bytes && self.above_mean(to) <= 1.0;
+            let has_room = |to: &CsView| {
+                let rise = bytes as f64 / to.total_bytes.max(1) as f64 / self.margin;
+                to.room_for(Claim::Rebalance) > bytes && self.above_mean(to) <= (FAR_ABOVE - rise).min(1.0)
+            };
             if let Some(target) = pool.nearest_copyset(policy, set, &has_room, &|view| self.excess(view)) {
                 self.converges_until = world.servers.now.after(AFTER_CONVERGENCE);
                 return pool.steps(policy, set, &target).first().copied();
@@ -166,12 +175,14 @@ impl Balance {
             for to in pool
                 .views(&targets)
                 .into_iter()
-                .filter(|to| pool.is_well(to) && to.room_for(claim) > 0 && !set.contains(&to.cs))
+                .filter(|to| pool.is_well(to) && to.room_for(claim) > bytes && !set.contains(&to.cs))
             {
                 let difference = self.level(from) - self.level(to);
-                let size = bytes as f64 / from.total_bytes.min(to.total_bytes).max(1) as f64;
+                let [source, target] =
+                    [*from, to].map(|view| Level::of(view, self.flows.on(view.cs, &scheduler.replica_moves)));
                 let moved = || [&pool.views(&rest)[..], &[to]].concat();
-                if difference > self.margin.max(2.0 * size)
+                if difference > self.margin
+ && lowers_imbalance(&source, &target, Cost::unshared(bytes as f64))
                     && (!only_feeds || is_underfull(to))
                     && Deviation::of(&moved(), policy) <= Deviation::of(&views, policy)
                 {
@@ -189,7 +200,9 @@ impl Balance {
     }
 
     pub fn move_begins(&mut self, from: CsId, to: CsId, bytes: u64, now: Timestamp) {
-        self.moves.push(Move { from, to, bytes, has_ended: false, counts_until: now.after(MOVE_TIMEOUT) });
+        let flow = Flow { freed_bytes: bytes, taken_bytes: bytes };
+        self.flows.add(from, to, flow);
+        self.moves.push(Move { from, to, flow, has_ended: false, counts_until: now.after(MOVE_TIMEOUT) });
     }
 
     pub fn move_ended(&mut self, to: CsId, now: Timestamp) {

@@ -9,22 +9,24 @@
 //! there is more than the whole margin, so none goes to and fro.
 //!
 //! Invariants:
-//! - the two servers of a move differ by more than [`WORTH_IT`] times its size. So every move brings the levels closer (the
-//!   sum of their squared distances from the mean falls), and moves end;
+//! - every move for balance lowers the imbalance ([`lowers_imbalance`]), and every replica that is shed the lack of free
+//!   space. So moves end;
 //! - without copysets, a replica moves from above the mean to below it, whatever the reports still lack. So it moves only
 //!   once, except for the one with which a server passes the mean. With copysets it moves to a neighbouring one, and leaves
 //!   them only if its server is full or [`FAR_ABOVE`] the mean;
-//! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks;
-//! - a move takes at most [`MAX_GROWTH`] times what it frees, unless the source is full. A chunk whose related clones are unknown
-//!   moves only if the source is fuller than the target by the factor that it grows. Otherwise balancing would fill the
-//!   cluster all by itself.
+//! - when no such move is left, any two servers that differ by more than the margin exchange data. The mean is out of reach
+//!   if the failure domains differ in size, and a small disk hardly changes it;
+//! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks, if the servers
+//!   have counted what these share.
 
-use super::levels::{Cost, Level, ReplicaSize};
+use super::levels::{FAR_ABOVE, Level, lowers_imbalance};
 use super::moves::{is_movable, keeps_policy};
 use super::planner::{FEW_BRANCHES, Planner, has_set};
+use super::spread::room_for_branches;
 use crate::master::chunks::placement::has_copysets;
 use crate::master::chunks::scheduler::Priority;
-use crate::state::{ChunkView, queries};
+use crate::master::chunks::sizes::{Cost, Size, fragment_bytes};
+use crate::state::{ChunkView, Stage, State};
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,18 +36,18 @@ use wire::{ChunkId, CsId};
 const CHECKS_PER_MOVE: usize = 32;
 /// The emptiest servers that are tried for one chunk.
 const MAX_TARGETS: usize = 32;
-/// A server is left alone for [`REST`] after this many of its chunks could not move.
+/// A server is left alone for [`REST`] after this many of its chunks could not move. One with fewer chunks rests less.
 const VAIN_CHECKS: usize = 2048;
 /// A check of a chunk with copysets counts as so many: a server has few, and the chunks of each fare alike.
 const CHECKS_PER_COPYSET: usize = 32;
 const REST: Duration = Duration::from_secs(60);
+const SHORTEST_REST: Duration = Duration::from_secs(2);
+/// Moves that don't cross the mean wait until there has been no other for so long, and the reports are in.
+const EVEN_AFTER: Duration = Duration::from_secs(8);
 /// Balancing ends when the levels differ by this part of the margin.
 const STOP_AT: f64 = 0.2;
-/// A move pays if the levels differ by this many times its size. At 1 it would only swap them, and sizes are estimates.
-const WORTH_IT: f64 = 1.5;
+/// What a full server sheds may take more than this many times what it frees only on a server below the mean.
 const MAX_GROWTH: f64 = 2.0;
-/// In margins. Convergence fills a server to one margin above the mean, so it undoes no move.
-pub const FAR_ABOVE: f64 = 2.0;
 /// In margins. With `UNDERFULL` it is less than one, so levels that differ by more have a server of either kind.
 const OVERFULL: f64 = 0.4;
 
@@ -57,6 +59,8 @@ pub struct Balance {
     vain: BTreeMap<(CsId, Purpose), (usize, Timestamp)>,
     /// Servers far above the mean that no neighbouring copyset relieves.
     stuck: BTreeSet<CsId>,
+    /// From when on each tier may have moves of [`Purpose::Even`].
+    even_at: BTreeMap<u8, Timestamp>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,11 +69,18 @@ enum Purpose {
     /// To fill underfull servers.
     Feed,
     Level,
+    /// Between any servers that differ by more than the margin.
+    Even,
 }
 
 impl Purpose {
     fn priority(self) -> Priority {
         if self == Purpose::Shed { Priority::Drain } else { Priority::Rebalance }
+    }
+
+    /// Of the levels of two servers, for a move that does not cross the mean.
+    fn least_difference(self, margin: f64) -> f64 {
+        if self == Purpose::Even { margin } else { margin * STOP_AT }
     }
 }
 
@@ -77,7 +88,6 @@ impl Purpose {
 #[derive(Clone, Copy)]
 struct Donor {
     cs: CsId,
-    size: ReplicaSize,
     purpose: Purpose,
 }
 
@@ -106,7 +116,7 @@ impl Balance {
     }
 
     pub fn balance(&mut self, planner: &mut Planner<'_, '_>) {
-        let (pool, margin) = (planner.world.pool, planner.world.balance_margin);
+        let (pool, margin, now) = (planner.world.pool, planner.world.balance_margin, planner.world.now);
         self.stuck.retain(|cs| planner.levels.get(*cs).is_some_and(|level| is_far_above(&level, planner)));
         for tier in pool.tiers().into_iter().filter(|tier| pool.has_room(*tier)) {
             let levels = || planner.levels.of_tier(tier).map(|(_, level)| level);
@@ -123,7 +133,9 @@ impl Balance {
             };
             // Unfinished moves make the levels look closer than they will be: whether to stop is decided when none is left.
             if spread > margin {
-                self.active.insert(tier);
+                if self.active.insert(tier) {
+                    self.even_at.insert(tier, now.after(EVEN_AFTER));
+                }
             } else if is_level && planner.moves.is_idle() {
                 self.active.remove(&tier);
             }
@@ -144,6 +156,9 @@ impl Balance {
                 let gives = |level: &Level| is_of_tier(level) && level.least_share() > mean + error;
                 let takes = |level: &Level| is_of_tier(level) && level.most_share() < mean - error;
                 self.run(planner, &gives, &takes, Purpose::Level);
+            }
+            if now >= self.even_at[&tier] {
+                self.run(planner, &is_of_tier, &is_of_tier, Purpose::Even);
             }
         }
     }
@@ -174,10 +189,9 @@ impl Balance {
                     return false;
                 }
                 let level = planner.levels.get(cs).expect("it is up");
-                let donor = Donor { cs, size: ReplicaSize::on(cs, world), purpose };
-                // With large replicas the levels stay apart although no move pays. Trying would then cost every tick.
-                let may_pay = level.least_share() - lowest > WORTH_IT * donor.size.stored() / level.total;
-                gives(&level) && may_pay && self.relieve(donor, &targets, planner)
+                let least = if purpose == Purpose::Level { 0.0 } else { purpose.least_difference(world.balance_margin) };
+ let may_pay = level.least_share() - lowest > least;
+                gives(&level) && may_pay && self.relieve(Donor { cs, purpose }, &targets, planner)
             });
         }
     }
@@ -189,27 +203,35 @@ impl Balance {
         let free: Vec<CsId> = targets.iter().filter(has_slot).take(MAX_TARGETS).copied().collect();
         // With the emptiest one, a check is not in vain just because all that are empty enough are busy.
         let targets = [&targets[..1], &free].concat();
+        let (held, mut tried) = (planner.world.state.chunks().replica_count(donor.cs) as usize, 0);
+        let tier = planner.levels.get(donor.cs).expect("it is up").tier;
         for chunk in planner.chunks_on(donor.cs).take(CHECKS_PER_MOVE) {
-            if free.is_empty() || planner.look().is_none() {
+            if planner.look().is_none() {
                 break;
             }
-            match self.try_chunk(chunk, donor, &targets, planner) {
+            let outcome =
+                if free.is_empty() { Outcome::Busy } else { self.try_chunk(chunk, donor, &targets, planner) };
+            if donor.purpose != Purpose::Even && !matches!(outcome, Outcome::Vain(_)) {
+                self.even_at.insert(tier, now.after(EVEN_AFTER));
+            }
+            match outcome {
                 Outcome::Planned => {
                     self.vain.remove(&(donor.cs, donor.purpose));
                     return true;
                 }
-                Outcome::Busy => {}
-                Outcome::AwaitsReports => return false,
-                Outcome::Vain(checks) => vain += checks,
+                Outcome::Busy if !free.is_empty() => {}
+                Outcome::Busy | Outcome::AwaitsReports => return false,
+                Outcome::Vain(checks) => (vain, tried) = (vain + checks, tried + 1),
             }
         }
         let (so_far, until) = self.vain.entry((donor.cs, donor.purpose)).or_insert((0, now));
         *so_far += vain;
-        if *so_far >= VAIN_CHECKS {
+        if *so_far >= VAIN_CHECKS || tried == held {
             let is_far = planner.levels.get(donor.cs).is_some_and(|level| is_far_above(&level, planner));
             let tries_anywhere = is_far && donor.purpose != Purpose::Feed && self.stuck.insert(donor.cs);
             // A server that is full has no time to rest.
-            let rest = if donor.purpose == Purpose::Shed { REST / 30 } else { REST };
+            let part = if donor.purpose == Purpose::Shed { 0.0 } else { held as f64 / VAIN_CHECKS as f64 };
+            let rest = REST.mul_f64(part.min(1.0)).max(SHORTEST_REST);
             (*so_far, *until) = (0, if tries_anywhere { now } else { now.after(rest) });
         }
         false
@@ -226,9 +248,8 @@ impl Balance {
         if !planner.is_free(chunk) {
             return Outcome::Busy;
         }
-        // An overlay is far smaller than the replica that a move is expected to free.
-        let is_plain = |view: &ChunkView| world.state.chunks().coded().base_link(view.chunk).is_none();
-        let Some(view) = world.state.chunk(chunk).filter(|view| is_plain(view) && is_movable(view, world))
+        let Some(view) =
+            world.state.chunk(chunk).filter(|view| is_worth_moving(view, world.state) && is_movable(view, world))
         else {
             return Outcome::Vain(1);
         };
@@ -241,7 +262,7 @@ impl Balance {
         let source = planner.levels.get(from).expect("it is up");
         // The new disk will take the excess, which would be copied once more if it were spread meanwhile.
         let stands_in = || copysets.as_ref().is_some_and(|copysets| copysets.stands_in(from));
-        if donor.purpose == Purpose::Level && source.fits_rebalancing(0.0) && stands_in() {
+        if donor.purpose >= Purpose::Level && source.fits_rebalancing(0.0) && stands_in() {
             return vain;
         }
         let goes_anywhere =
@@ -260,7 +281,7 @@ impl Balance {
             > (mean + OVERFULL * world.balance_margin).max(lowest + world.balance_margin);
         let underfull_below = planner.levels.underfull_below(source.tier, world.balance_margin);
         targets.retain(|(_, target)| match donor.purpose {
-            Purpose::Shed => true,
+            Purpose::Shed | Purpose::Even => true,
             Purpose::Feed => target.most_share() < underfull_below,
             Purpose::Level => is_overfull || copysets.is_none(),
         });
@@ -269,16 +290,17 @@ impl Balance {
             target,
             mean,
             mean_error: 0.0,
-            least_difference: world.balance_margin * STOP_AT,
+            least_difference: donor.purpose.least_difference(world.balance_margin),
             is_neighbour: neighbours.contains(&to),
-            sheds: donor.purpose == Purpose::Shed,
+            purpose: donor.purpose,
         };
-        let smallest = Cost { freed: donor.size.stored(), taken: donor.size.stored() };
+        let sizes = planner.sizes_on(from);
+        let smallest = Cost::unshared(sizes.beside_related_clones(chunk).max(1) as f64);
         let mut offers = targets
             .iter()
             .map(|(to, level)| (&world.servers[to], offer(*to, *level)))
             .filter(|(to, offer)| {
-                world.pool.is_well(to) && offer.pays(smallest, 1.0) && keeps_policy(&view, from, to, world)
+                world.pool.is_well(to) && offer.pays(smallest) && keeps_policy(&view, from, to, world)
             })
             .peekable();
         if offers.peek().is_none() {
@@ -290,7 +312,7 @@ impl Balance {
             return Outcome::Busy;
         };
         let follows = |related_clone: &ChunkView| {
-            is_plain(related_clone)
+            is_worth_moving(related_clone, world.state)
                 && keeps_policy(related_clone, from, to, world)
                 && (copysets.is_none() || has_set(related_clone, &set))
         };
@@ -298,25 +320,25 @@ impl Balance {
         if related_clones.branches.is_empty() {
             return Outcome::Busy;
         }
-        let is_known = related_clones.count > 1 || queries::knows_related_clones(world.state, chunk);
         let mut parts = related_clones.branches;
+        let sheds = donor.purpose == Purpose::Shed;
+        let room = if sheds { usize::MAX } else { room_for_branches(&related_clones.family, to, planner) };
+        let is_counted = parts.iter().flatten().all(|chunk| Size::of(*chunk, world.state).is_some());
         // A split is for good, and the whole family may pay once the reports are in.
-        let may_split =
-            offer.sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
+        let may_split = sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
         loop {
-            let mut cost = donor.size.cost(parts.iter().map(Vec::len).sum(), related_clones.count);
-            if !is_known {
-                cost.freed = donor.size.stored();
+            let chunks = parts.concat();
+            if !sheds && !is_counted && chunks.len() < related_clones.count {
+                return vain;
             }
-            let is_affordable = !is_known || offer.may_grow(cost);
-            let growth = if is_known { 1.0 } else { donor.size.growth() };
-            if is_affordable && offer.pays(cost, growth) {
+            let cost = sizes.cost(&chunks, Some(to.cs));
+            if parts.len() <= room && offer.pays(cost) {
                 // A server that only seems to be on its side of the mean would have to undo the move.
                 let mean_error = planner.levels.mean_error(source.tier);
-                if !(Offer { mean_error, ..offer }).pays(cost, growth) {
+                if !(Offer { mean_error, ..offer }).pays(cost) {
                     return Outcome::AwaitsReports;
                 }
-                planner.add(parts.concat(), &[(from, to.cs)], cost, donor.purpose.priority());
+                planner.add(chunks, &[(from, to.cs)], sizes, donor.purpose.priority());
                 return Outcome::Planned;
             }
             if parts.len() == 1 {
@@ -329,6 +351,15 @@ impl Balance {
             parts.drain(..parts.len().div_ceil(3));
         }
     }
+}
+
+/// The fragments of a coded chunk move by themselves. A small overlay frees next to nothing.
+fn is_worth_moving(view: &ChunkView, state: &State) -> bool {
+    let coded = state.chunks().coded();
+    coded.base_link(view.chunk).is_none_or(|link| {
+        let overlay_bytes = Size::of(view.chunk, state).map_or(0, |size| size.held_bytes);
+        link.stage == Stage::Coded && coded.base(link.base).is_some_and(|base| overlay_bytes > fragment_bytes(base))
+    })
 }
 
 fn is_far_above(level: &Level, planner: &Planner<'_, '_>) -> bool {
@@ -346,7 +377,7 @@ struct Offer {
     least_difference: f64,
     /// The chunk stays within copysets.
     is_neighbour: bool,
-    sheds: bool,
+    purpose: Purpose,
 }
 
 impl Offer {
@@ -354,26 +385,24 @@ impl Offer {
         self.target.most + cost.taken / 2.0 <= (self.mean - self.mean_error) * self.target.total
     }
 
-    fn may_grow(&self, cost: Cost) -> bool {
-        cost.taken <= MAX_GROWTH * cost.freed || self.sheds && self.ends_below_mean(cost)
-    }
-
-    /// `growth`: the factor by which the source has to be fuller.
-    fn pays(&self, cost: Cost, growth: f64) -> bool {
+    fn pays(&self, cost: Cost) -> bool {
         let Offer { source, target, .. } = self;
-        let difference = source.least_share() / if self.sheds { 1.0 } else { growth } - target.most_share();
-        let is_downhill = difference > self.least_difference;
-        let has_reason = match self.sheds {
-            true => {
-                let may_use_margin = source.is_short(0.5) && source.tier == target.tier;
-                is_downhill && target.fits(cost.taken, if may_use_margin { 0.5 } else { 1.0 })
-            }
-            false => {
-                let crosses_mean =
-                    source.least_share() > self.mean + self.mean_error && self.ends_below_mean(cost);
-                target.fits_rebalancing(0.0) && (crosses_mean || self.is_neighbour && is_downhill)
-            }
+        let is_downhill = source.least_share() - target.most_share() > self.least_difference;
+        if self.purpose == Purpose::Shed {
+            let may_use_margin = source.is_short(0.5) && source.tier == target.tier;
+            // Guests need the space, so it is worth some growth.
+            let may_grow = cost.taken <= MAX_GROWTH * cost.freed || self.ends_below_mean(cost);
+            return is_downhill
+                && may_grow
+                && cost.freed > 0.0
+                && target.fits(cost.taken, if may_use_margin { 0.5 } else { 1.0 })
+                && lowers_imbalance(source, target, Cost::unshared(cost.taken.max(1.0)));
+        }
+        let crosses_mean = source.least_share() > self.mean + self.mean_error && self.ends_below_mean(cost);
+        let has_reason = match self.purpose {
+            Purpose::Even => is_downhill,
+            _ => crosses_mean || self.is_neighbour && is_downhill,
         };
-        has_reason && difference > WORTH_IT * cost.taken / source.total.min(target.total)
+        has_reason && target.fits_rebalancing(cost.taken) && lowers_imbalance(source, target, cost)
     }
 }

@@ -1,9 +1,9 @@
 //! Moves chunks onto copysets: those that are older than the copysets, and those whose copyset has changed with the servers.
 //!
-//! Invariant: no server is filled to more than one margin above the mean, so balancing has no reason to undo a move.
+//! Invariant: a server is filled to about one margin above the mean, and never [`FAR_ABOVE`] it, so balancing has no reason to undo a move.
 
 use super::World;
-use super::levels::ReplicaSize;
+use super::levels::FAR_ABOVE;
 use super::moves::is_movable;
 use super::planner::{Planner, has_set};
 use super::round::Round;
@@ -77,12 +77,15 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     if chunks.is_empty() {
         return true;
     }
-    let cost = ReplicaSize::on(set[0], world).cost(chunks.len(), related_clones.count);
+    let sizes = planner.sizes_on(set[0]);
+    let taken = sizes.cost(&chunks, None).taken;
     let levels = &planner.levels;
     let has_room = |to: &CsView| {
         levels.get(to.cs).is_some_and(|level| {
-            let ceiling = (levels.mean(level.tier) + world.balance_margin) * level.total;
-            level.fits_rebalancing(cost.taken) && level.most + cost.taken / 2.0 <= ceiling
+            let ceiling = |margins: f64| (levels.mean(level.tier) + margins * world.balance_margin) * level.total;
+            level.fits_rebalancing(taken)
+                && level.most + taken / 2.0 <= ceiling(1.0)
+                && level.most + taken <= ceiling(FAR_ABOVE)
         })
     };
     // Until its reports include its moves, such a server may look full. Chunks wait for it.
@@ -109,7 +112,7 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     let steps = world.pool.steps(&view.policy, &set, &target);
     let fits = steps.iter().all(|(_, to)| has_room(&world.servers[to]));
     if fits && planner.launcher.has_slots(view, steps[0].1, Priority::Rebalance) {
-        planner.add(chunks, &steps, cost, Priority::Rebalance);
+        planner.add(chunks, &steps, sizes, Priority::Rebalance);
     }
     true
 }

@@ -3,12 +3,30 @@
 //! Reports of space are late: until they include a move for certain, its target may hold the replica already and its source
 //! may have deleted it. So a target is judged by the most it may hold, and a source by the least. The mean is uncertain too,
 //! because the two servers of a move report it at different times.
+//!
+//! The *imbalance* of a tier is the sum of its servers' squared levels, each weighted by the server's space. It is least when
+//! the levels are equal, and it rises when data takes more space. Balancing only makes moves that lower it, so it ends.
 
 use super::World;
 use super::moves::{Hop, Moves};
-use crate::master::chunks::placement::{Claim, UNDERFULL};
+use crate::master::chunks::placement::{Claim, CsView, UNDERFULL};
+use crate::master::chunks::scheduler::{Flow, Flows};
+use crate::master::chunks::sizes::Cost;
+use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
 use wire::CsId;
+
+/// A move has to lower the imbalance even if it is this many times as large as its count says.
+const SLACK: f64 = 1.25;
+/// In margins above the mean. Only a server beyond this gives up a copyset, and convergence fills none that far.
+pub const FAR_ABOVE: f64 = 2.0;
+
+/// Whether a move lowers the imbalance, however far the moves in progress are.
+pub fn lowers_imbalance(from: &Level, to: &Level, cost: Cost) -> bool {
+    let gain = cost.freed * (from.least - SLACK * cost.freed / 2.0) / from.total;
+    let loss = cost.taken * (to.most + SLACK * cost.taken / 2.0) / to.total;
+    gain > loss
+}
 
 /// In bytes.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +41,19 @@ pub struct Level {
 }
 
 impl Level {
+    pub fn of(view: &CsView, flow: Flow) -> Level {
+        let flow = if on(Mutant::BalanceIgnoresMoves) { Flow::default() } else { flow };
+        let used = view.total_bytes.saturating_sub(view.free_bytes);
+        Level {
+            tier: view.tier,
+            least: used.saturating_sub(flow.freed_bytes) as f64,
+            most: (used + flow.taken_bytes) as f64,
+            total: view.total_bytes.max(1) as f64,
+            margin: view.margin_bytes as f64,
+            floor: view.floor_bytes(Claim::Rebalance) as f64,
+        }
+    }
+
     pub fn least_share(&self) -> f64 {
         self.least / self.total
     }
@@ -70,30 +101,25 @@ pub struct Levels {
 }
 
 impl Levels {
-    pub fn new(world: &World<'_>, moves: &Moves) -> Levels {
+    pub fn new(world: &World<'_>, moves: &Moves, of_fragments: &Flows) -> Levels {
         let flows = moves.flows();
         let mut tiers = BTreeMap::<u8, Sums>::new();
         let there =
             world.servers.values().filter(|view| !view.leaving && world.fitness(view.cs).serves_repair());
         let servers = there.map(|view| {
-            let flow = flows.get(&view.cs).copied().unwrap_or_default();
-            let (used, total) =
-                (view.total_bytes.saturating_sub(view.free_bytes), view.total_bytes.max(1) as f64);
-            let sums = tiers.entry(view.tier).or_default();
-            sums.used += used as f64;
-            sums.total += total;
-            let (least, most) =
-                (used.saturating_sub(flow.freed_bytes) as f64, (used + flow.taken_bytes) as f64);
-            let floor = view.floor_bytes(Claim::Rebalance) as f64;
-            (view.cs, Level { floor, tier: view.tier, least, most, total, margin: view.margin_bytes as f64 })
+            let (level, sums) =
+                (Level::of(view, flows.on(view.cs, of_fragments)), tiers.entry(view.tier).or_default());
+            sums.used += view.total_bytes.saturating_sub(view.free_bytes) as f64;
+            sums.total += level.total;
+            (view.cs, level)
         });
         let servers: BTreeMap<CsId, Level> = servers.collect();
         for hop in moves.begun() {
             if let Some(from) = servers.get(&hop.from) {
-                tiers.entry(from.tier).or_default().freed += hop.freed_bytes as f64;
+                tiers.entry(from.tier).or_default().freed += hop.flow.freed_bytes as f64;
             }
             if let Some(to) = servers.get(&hop.to) {
-                tiers.entry(to.tier).or_default().taken += hop.taken_bytes as f64;
+                tiers.entry(to.tier).or_default().taken += hop.flow.taken_bytes as f64;
             }
         }
         let occupancies = tiers.keys().map(|tier| (*tier, world.pool.occupancy(*tier))).collect();
@@ -131,73 +157,51 @@ impl Levels {
         self.fair_share(tier) - UNDERFULL * margin
     }
 
-    /// Counts a hop that so many chunks will make.
-    pub fn shift(&mut self, hop: &Hop, chunks: usize) {
+    /// Counts a hop that has been planned.
+    pub fn shift(&mut self, hop: &Hop) {
         if let Some(from) = self.servers.get_mut(&hop.from) {
-            from.least = (from.least - hop.freed_bytes as f64 * chunks as f64).max(0.0);
+            from.least = (from.least - hop.flow.freed_bytes as f64).max(0.0);
         }
         if let Some(to) = self.servers.get_mut(&hop.to) {
-            to.most += hop.taken_bytes as f64 * chunks as f64;
+            to.most += hop.flow.taken_bytes as f64;
         }
-    }
-}
-
-/// What some chunks free on the server that they leave, and take on another one. Bytes.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Cost {
-    pub freed: f64,
-    pub taken: f64,
-}
-
-/// The average replica of a server, from its reports: they don't tell the size of each.
-#[derive(Clone, Copy)]
-pub struct ReplicaSize {
-    /// Its share of the used space, bytes.
-    stored: f64,
-    /// With all that it shares with others.
-    whole: f64,
-}
-
-impl ReplicaSize {
-    pub fn on(cs: CsId, world: &World<'_>) -> ReplicaSize {
-        let (space, count) = (world.registry.space(cs), world.state.chunks().replica_count(cs).max(1) as f64);
-        let used = space.used_bytes() as f64;
-        ReplicaSize { stored: used / count, whole: (used + space.shared_bytes as f64) / count }
-    }
-
-    /// How many times as much it takes alone on another server.
-    pub fn growth(&self) -> f64 {
-        (self.whole / self.stored.max(1.0)).max(1.0)
-    }
-
-    pub fn stored(&self) -> f64 {
-        self.stored
-    }
-
-    /// Of `moved` chunks of a family that has `family` on the server. While some stay, the others free only their own
-    /// bytes, and take those and one more copy of what all share.
-    pub fn cost(&self, moved: usize, family: usize) -> Cost {
-        let (moved, family) = (moved as f64, family as f64);
-        if moved >= family {
-            let bytes = self.whole.max(self.stored * moved);
-            return Cost { freed: bytes, taken: bytes };
-        }
-        let common = ((self.whole - self.stored) * family / (family - 1.0)).min(self.whole);
-        // Other families may make the average say that these have nothing of their own.
-        let own = (self.whole - common).max(self.stored / 8.0);
-        Cost { freed: moved * own, taken: common + moved * own }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use shards::sim::Rng;
+
+    fn level(used: f64, total: f64) -> Level {
+        Level { tier: 0, least: used, most: used, total, margin: 0.0, floor: 0.0 }
+    }
 
     #[test]
-    fn a_part_of_a_family_frees_its_own_bytes_and_takes_the_common_ones_too() {
-        // Ten forks with 8 bytes of their own, and 40 in common.
-        let size = ReplicaSize { stored: 12.0, whole: 48.0 };
-        assert_eq!(size.cost(5, 10), Cost { freed: 40.0, taken: 80.0 });
-        assert_eq!(size.cost(10, 10), Cost { freed: 120.0, taken: 120.0 });
+    fn a_move_that_is_allowed_lowers_the_imbalance() {
+        let (mut rng, mut allowed) = (Rng::new(1), 0);
+        for _ in 0..100_000 {
+            let totals = [(); 2].map(|()| 1 << (10 + rng.below(8)));
+            let [from, to] = totals.map(|total| level(rng.below(total) as f64, total as f64));
+            let freed = (rng.below(from.least as u64 + 1) >> rng.below(10)) as f64;
+            let cost = Cost { freed, taken: freed * (1 << rng.below(3)) as f64 };
+            let imbalance = |freed: f64, taken: f64| {
+                (from.least - freed).powi(2) / from.total + (to.most + taken).powi(2) / to.total
+            };
+            if lowers_imbalance(&from, &to, cost) {
+                assert!(imbalance(cost.freed, cost.taken) < imbalance(0.0, 0.0), "{from:?} {to:?} {cost:?}");
+                allowed += 1;
+            }
+        }
+        assert!(allowed > 10_000);
+    }
+
+    #[test]
+    fn a_chunk_moves_only_if_it_is_smaller_than_the_difference_and_grows_only_onto_a_far_emptier_server() {
+        let moves = |to, freed, taken| {
+            lowers_imbalance(&level(80.0, 100.0), &level(to, 100.0), Cost { freed, taken })
+        };
+        assert!(moves(70.0, 7.0, 7.0) && !moves(70.0, 10.0, 10.0) && !moves(0.0, 0.0, 0.0));
+        assert!(moves(15.0, 1.0, 4.0) && !moves(20.0, 1.0, 4.0));
     }
 }

@@ -11,7 +11,7 @@
 
 use super::{World, source_of};
 use crate::master::chunks::placement::{CsView, Deviation};
-use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::chunks::scheduler::{Flow, Flows, Priority, Scheduler};
 use crate::state::ChunkView;
 use shards::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,31 +26,41 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Of each priority.
 const MAX_BATCHES: usize = 256;
 
-/// The move of one replica, with what it is expected to do to both servers.
-#[derive(Clone, Copy, PartialEq, Debug)]
+/// A move from one server to another, with what it is expected to do to both.
+#[derive(Clone, Copy)]
 pub struct Hop {
     pub from: CsId,
     pub to: CsId,
-    pub freed_bytes: u64,
-    pub taken_bytes: u64,
+    pub flow: Flow,
+}
+
+/// A hop of a whole batch.
+pub struct BatchHop {
+    /// Without the chunks that have begun it.
+    pub rest: Hop,
+    /// What each chunk adds to the target.
+    pub taken_bytes: Vec<u64>,
+}
+
+impl BatchHop {
+    /// Takes the part of a chunk off the rest. Shared extents are freed only with the last chunk, so that has all that is freed.
+    fn split_off(&mut self, nth: usize) -> Hop {
+        let (rest, taken_bytes) = (&mut self.rest.flow, self.taken_bytes[nth]);
+        let freed_bytes = if nth + 1 == self.taken_bytes.len() { rest.freed_bytes } else { 0 };
+        (rest.freed_bytes, rest.taken_bytes) = (rest.freed_bytes - freed_bytes, rest.taken_bytes - taken_bytes);
+        Hop { flow: Flow { freed_bytes, taken_bytes }, ..self.rest }
+    }
 }
 
 struct Batch {
     /// In the order of their family.
     chunks: Vec<ChunkId>,
     /// The first one is under way.
-    hops: VecDeque<Hop>,
+    hops: VecDeque<BatchHop>,
     /// How many chunks have begun it.
     begun: usize,
     priority: Priority,
     progressed_at: Timestamp,
-}
-
-/// What the moves that its heartbeats may not show yet do to one server.
-#[derive(Clone, Copy, Default)]
-pub struct Flow {
-    pub freed_bytes: u64,
-    pub taken_bytes: u64,
 }
 
 /// What repair has to do for the rebalancer.
@@ -124,7 +134,7 @@ impl Moves {
         let mut set: Vec<CsId> = view.in_sync().collect();
         let planned =
             self.planned.get(&view.chunk).into_iter().flat_map(|(batch, _)| &self.batches[batch].hops);
-        for hop in self.running.get(&view.chunk).map(|(hop, _)| hop).into_iter().chain(planned) {
+        for hop in self.running.get(&view.chunk).map(|(hop, _)| hop).into_iter().chain(planned.map(|hop| &hop.rest)) {
             if set.contains(&hop.from) {
                 set.retain(|cs| *cs != hop.from && *cs != hop.to);
                 set.push(hop.to);
@@ -133,13 +143,9 @@ impl Moves {
         set
     }
 
-    /// Each hop with the number of chunks that make it, or have just made it.
-    fn hops(&self) -> impl Iterator<Item = (&Hop, u64)> {
-        let planned = self.batches.values().flat_map(|batch| {
-            let left = |nth| batch.chunks.len() - if nth == 0 { batch.begun } else { 0 };
-            batch.hops.iter().enumerate().map(move |(nth, hop)| (hop, left(nth) as u64))
-        });
-        planned.chain(self.begun().map(|hop| (hop, 1)))
+    /// Those that are planned, in progress, or have just been made.
+    fn hops(&self) -> impl Iterator<Item = &Hop> {
+        self.batches.values().flat_map(|batch| &batch.hops).map(|hop| &hop.rest).chain(self.begun())
     }
 
     /// The moves that the reports of one server may include, and those of the other not.
@@ -147,17 +153,14 @@ impl Moves {
         self.running.values().map(|(hop, _)| hop).chain(self.settling.iter().map(|(_, hop)| hop))
     }
 
-    pub fn flows(&self) -> BTreeMap<CsId, Flow> {
-        let mut flows = BTreeMap::<CsId, Flow>::new();
-        for (hop, chunks) in self.hops() {
-            flows.entry(hop.from).or_default().freed_bytes += hop.freed_bytes * chunks;
-            flows.entry(hop.to).or_default().taken_bytes += hop.taken_bytes * chunks;
-        }
+    pub fn flows(&self) -> Flows {
+        let mut flows = Flows::default();
+        self.hops().for_each(|hop| flows.add(hop.from, hop.to, hop.flow));
         flows
     }
 
     pub fn frees(&self, cs: CsId) -> bool {
-        self.hops().any(|(hop, _)| hop.from == cs)
+        self.hops().any(|hop| hop.from == cs)
     }
 
     /// Something happened to a chunk: its move may have been completed or given up.
@@ -184,7 +187,7 @@ impl Moves {
     pub fn add(
         &mut self,
         chunks: Vec<ChunkId>,
-        hops: Vec<Hop>,
+        hops: Vec<BatchHop>,
         priority: Priority,
         launcher: &mut Launcher<'_>,
     ) {
@@ -246,7 +249,7 @@ impl Moves {
                 batch.hops.pop_front();
                 batch.begun = 0;
             }
-            let (hop, chunk) = (batch.hops[0], batch.chunks[batch.begun]);
+            let (hop, chunk) = (batch.hops[0].rest, batch.chunks[batch.begun]);
             let Some(to) = world.servers.get(&hop.to).filter(|to| can_take(to, batch.priority, world)) else {
                 return false;
             };
@@ -264,7 +267,7 @@ impl Moves {
                 Some(view) => {
                     launcher.scheduler.take(batch.priority, source_of(&view, world.registry), &[hop.to]);
                     launcher.orders.copies.push((chunk, hop.to));
-                    self.running.insert(chunk, (hop, batch.priority));
+                    self.running.insert(chunk, (batch.hops[0].split_off(batch.begun), batch.priority));
                     batch.progressed_at = world.now;
                 }
                 None => launcher.orders.skipped.push(chunk),

@@ -2,10 +2,11 @@
 
 use super::World;
 use super::families::branches;
-use super::levels::{Cost, Levels};
-use super::moves::{Hop, Launcher, Moves, is_movable};
+use super::levels::Levels;
+use super::moves::{BatchHop, Hop, Launcher, Moves, is_movable};
 use crate::master::chunks::placement::Random;
-use crate::master::chunks::scheduler::Priority;
+use crate::master::chunks::scheduler::{Flow, Priority};
+use crate::master::chunks::sizes::Sizes;
 use crate::state::ChunkView;
 use wire::{ChunkId, CsId};
 
@@ -28,8 +29,10 @@ pub struct Planner<'a, 'l> {
 pub struct RelatedClones {
     /// In the order of the family. Empty if they have to wait for the moves of others.
     pub branches: Vec<Vec<ChunkId>>,
-    /// Chunks, with those that stay.
+    /// How many are on the server, with those that stay.
     pub count: usize,
+    /// Those on all servers.
+    pub family: Vec<ChunkId>,
 }
 
 impl<'a> Planner<'a, '_> {
@@ -64,6 +67,7 @@ impl<'a> Planner<'a, '_> {
         chunks.reverse();
         chunks.extend([chunk].into_iter().chain(after));
         self.checks = self.checks.saturating_sub(chunks.len() / 8);
+        let family = chunks.clone();
         chunks.retain(|chunk| state.chunks().is_on(cs, *chunk));
         let mut branches = branches(chunks.iter().copied(), state);
         let all = branches.len();
@@ -76,16 +80,23 @@ impl<'a> Planner<'a, '_> {
         };
         branches.iter_mut().for_each(|branch| branch.retain(follows));
         branches.retain(|branch| !branch.is_empty());
-        RelatedClones { branches, count: chunks.len() }
+        RelatedClones { branches, count: chunks.len(), family }
     }
 
-    /// Plans that the chunks make these steps, each of which has this cost.
-    pub fn add(&mut self, chunks: Vec<ChunkId>, steps: &[(CsId, CsId)], cost: Cost, priority: Priority) {
-        let [freed_bytes, taken_bytes] =
-            [cost.freed, cost.taken].map(|bytes| (bytes / chunks.len() as f64) as u64);
-        let hops: Vec<Hop> =
-            steps.iter().map(|&(from, to)| Hop { from, to, freed_bytes, taken_bytes }).collect();
-        hops.iter().for_each(|hop| self.levels.shift(hop, chunks.len()));
+    pub fn sizes_on(&self, cs: CsId) -> Sizes<'a> {
+        Sizes::on(cs, self.world.at_present())
+    }
+
+    /// Plans that the chunks make these steps. `sizes` gives those that the moves were judged by.
+    pub fn add(&mut self, chunks: Vec<ChunkId>, steps: &[(CsId, CsId)], sizes: Sizes<'_>, priority: Priority) {
+        let freed_bytes = sizes.freed(&chunks);
+        let hop = |&(from, to): &(CsId, CsId)| {
+            let taken_bytes = sizes.taken(&chunks, Some(to));
+            let flow = Flow { freed_bytes, taken_bytes: taken_bytes.iter().sum() };
+            BatchHop { rest: Hop { from, to, flow }, taken_bytes }
+        };
+        let hops: Vec<BatchHop> = steps.iter().map(hop).collect();
+        hops.iter().for_each(|hop| self.levels.shift(&hop.rest));
         self.moves.add(chunks, hops, priority, self.launcher);
     }
 }

@@ -14,12 +14,13 @@
 use super::World;
 use super::balance::Balance;
 use super::convergence::Convergence;
-use super::levels::{Cost, Levels, ReplicaSize};
+use super::levels::Levels;
 use super::moves::{Launcher, Moves, is_movable, keeps_policy};
 use super::planner::{Planner, has_set};
 use super::spread::Spread;
 use crate::master::chunks::placement::{Availability, CsView, Random};
 use crate::master::chunks::scheduler::Priority;
+use crate::master::chunks::sizes::{Cost, Sizes};
 use crate::master::files::trash;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
@@ -100,7 +101,7 @@ impl Rebalancer {
         if self.moves.contains(view.chunk) {
             return true;
         }
-        let cost = ReplicaSize::on(full.cs, world).cost(1, 1);
+        let cost = Sizes::on(full.cs, world.at_present()).expected().cost(&[view.chunk], None);
         // One that can't move now will when its set is complete again.
         if view.policy.normal < MAX_REPLICAS as u8
             && refuge(view, full, cost, &|_| true, world, random).is_some()
@@ -127,8 +128,13 @@ impl Rebalancer {
 
     /// `is_calm`: no replica or fragment waits for repair or has to leave its server.
     pub fn step(&mut self, launcher: &mut Launcher<'_>, is_calm: bool, random: Random) {
-        let world = launcher.world;
         self.moves.advance(launcher);
+        self.plan(launcher, is_calm, random);
+        launcher.scheduler.replica_moves = self.moves.flows();
+    }
+
+    fn plan(&mut self, launcher: &mut Launcher<'_>, is_calm: bool, random: Random) {
+        let world = launcher.world;
         if launcher.scheduler.is_repairing() {
             self.balance_at = world.now.after(BALANCE_DELAY);
         }
@@ -141,7 +147,8 @@ impl Rebalancer {
         if world.balance_margin <= 0.0 {
             return self.blocked.clear();
         }
-        let (levels, checks) = (Levels::new(world, &self.moves), CHECKS_PER_TICK * ticks);
+        let levels = Levels::new(world, &self.moves, &launcher.scheduler.fragment_moves);
+        let checks = CHECKS_PER_TICK * ticks;
         let planner = &mut Planner { world, levels, moves: &mut self.moves, launcher, random, checks };
         while let Some(chunk) = planner.look().and_then(|()| self.blocked.pop_first()) {
             unblock(chunk, planner);
@@ -218,14 +225,14 @@ fn unblock(chunk: ChunkId, planner: &mut Planner<'_, '_>) {
         planner.related_clones_on(chunk, full.cs, |related_clone| has_set(related_clone, &set));
     let mut branch =
         related_clones.branches.into_iter().find(|branch| branch.contains(&chunk)).unwrap_or_default();
+    let sizes = planner.sizes_on(full.cs).expected();
     // The writer waits, so its chunk goes first.
     branch.reverse();
     for chunks in [branch, vec![chunk]].into_iter().filter(|chunks| !chunks.is_empty()) {
-        let (cost, levels) =
-            (ReplicaSize::on(full.cs, world).cost(chunks.len(), related_clones.count), &planner.levels);
+        let (cost, levels) = (sizes.cost(&chunks, None), &planner.levels);
         let fits = |to: CsId| levels.get(to).is_some_and(|level| level.fits(cost.taken, 1.0));
         if let Some(to) = refuge(&view, full, cost, &fits, world, planner.random) {
-            return planner.add(chunks, &[(full.cs, to)], cost, Priority::Drain);
+            return planner.add(chunks, &[(full.cs, to)], sizes, Priority::Drain);
         }
     }
 }

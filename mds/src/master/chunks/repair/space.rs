@@ -5,9 +5,9 @@
 //! and keeps its minimum of replicas and at least two.
 
 use super::World;
-use super::levels::ReplicaSize;
 use crate::master::chunks::placement::claims::{is_duplicate, kept_replicas};
 use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::chunks::sizes::Sizes;
 use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
 use shards::Timestamp;
@@ -20,9 +20,9 @@ use wire::{ChunkId, CsId, Role};
 const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 const DROPS_PER_STEP: usize = 64;
 
-/// An estimate. What other programs keep on a server's file system makes its replicas look larger than they can be.
-pub fn replica_bytes(cs: CsId, world: &World<'_>) -> u64 {
-    (ReplicaSize::on(cs, world).stored() as u64).min(health::MAX_REPLICA_BYTES)
+/// What a copy of a chunk from one server adds to another, or to one without its related clones.
+pub fn copy_bytes(chunk: ChunkId, from: CsId, to: Option<CsId>, world: &World<'_>) -> u64 {
+    Sizes::on(from, world.at_present()).expected().taken(&[chunk], to)[0]
 }
 
 struct Change {
@@ -73,7 +73,7 @@ impl FreeSpace {
     }
 
     pub fn copy_begins(&mut self, chunk: ChunkId, from: CsId, to: CsId, world: &World<'_>) {
-        self.taken.add(to, chunk, replica_bytes(from, world));
+        self.taken.add(to, chunk, copy_bytes(chunk, from, Some(to), world));
     }
 
     pub fn copies_to(&self, cs: CsId) -> usize {
@@ -118,7 +118,7 @@ impl FreeSpace {
                 let is_free = !is_changing(chunk) && !changes.contains_key(&chunk);
                 let view = world.state.chunk(chunk).filter(|view| is_free && can_spare(view, cs, world));
                 let Some(view) = view else { continue };
-                let bytes = replica_bytes(cs, world);
+                let bytes = Sizes::on(cs, world.at_present()).expected().freed(&[chunk]);
                 free_bytes += bytes;
                 // A primary passes the primary role on first. The chunk is looked at again then.
                 let action = if view.primary() == Some(cs) {

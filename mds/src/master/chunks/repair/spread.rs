@@ -10,18 +10,20 @@
 //! Invariants:
 //! - no fork waits for any of this;
 //! - no move takes a server above the limit, so moves end;
-//! - a move goes to an emptier server, or leaves both within half a margin of the mean: balancing does not undo it.
+//! - a move goes to an emptier server, or leaves both within half a margin of the mean, and balancing takes no server above
+//!   the limit. So neither undoes what the other does.
 
 use super::World;
 use super::families::branches;
 use super::family_scan::{Family, FamilyScan};
 use super::heat::Heat;
-use super::levels::{Cost, Levels, ReplicaSize};
+use super::levels::Levels;
 use super::moves::is_movable;
 use super::planner::Planner;
 use super::primary_roles;
 use crate::master::chunks::placement::CsView;
 use crate::master::chunks::scheduler::Priority;
+use crate::master::chunks::sizes::Cost;
 use crate::state::{ChunkView, State, queries};
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +91,24 @@ struct Layout {
 fn is_large(member: ChunkId, max_forks: usize, state: &State) -> bool {
     max_forks > 0
         && state.chunks().families().related_clones(member).into_iter().flatten().nth(max_forks - 1).is_some()
+}
+
+/// The most writable chunks on one server, for a family whose writable chunks have so many replicas.
+fn limit(replicas: usize, tier: u8, world: &World<'_>) -> usize {
+    let mean = replicas as f64 / world.pool.servers_of(tier).max(1) as f64;
+    world.max_forks.max((ABOVE_MEAN * mean).ceil() as usize)
+}
+
+/// How many more branches of a family a server can take before spreading would move some away again.
+pub fn room_for_branches(family: &[ChunkId], to: &CsView, planner: &Planner<'_, '_>) -> usize {
+    let (world, state) = (planner.world, planner.world.state);
+    if world.max_forks == 0 || family.len() <= world.max_forks {
+        return usize::MAX;
+    }
+    let tips = branches(family.iter().copied(), state).into_iter().filter_map(|mut branch| branch.pop());
+    let sets = tips.filter_map(|tip| state.chunk(tip)).map(|tip| planner.moves.destination(&tip));
+    let replicas: Vec<CsId> = sets.flatten().collect();
+    limit(replicas.len(), to.tier, world).saturating_sub(replicas.iter().filter(|cs| **cs == to.cs).count())
 }
 
 fn is_first(chunk: ChunkId, state: &State) -> bool {
@@ -273,8 +293,7 @@ impl Layout {
             return None;
         }
         let tier = world.servers.get(counts.keys().next()?)?.tier;
-        let mean = counts.values().sum::<usize>() as f64 / world.pool.servers_of(tier).max(1) as f64;
-        let limit = world.max_forks.max((ABOVE_MEAN * mean).ceil() as usize);
+        let limit = limit(counts.values().sum(), tier, world);
         Some(Layout { branches, counts: counts.clone(), limit })
     }
 
@@ -302,7 +321,8 @@ impl Layout {
         let set: Vec<CsId> = view.in_sync().collect();
         let leavers: Vec<CsId> = set.iter().copied().filter(|cs| self.count(*cs) >= self.limit).collect();
         let Some(&from) = leavers.first() else { return false };
-        let cost = ReplicaSize::on(from, world).cost(1, self.count(from) + 1);
+        let sizes = planner.sizes_on(from).expected();
+        let cost = sizes.cost(&[original], None);
         let levels = &planner.levels;
         let target = [self.limit / 4, self.limit / 2, self.limit * 3 / 4].into_iter().find_map(|most| {
             let fits = |to: &CsView| {
@@ -315,7 +335,7 @@ impl Layout {
         planner.add(
             vec![original],
             &world.pool.steps(&view.policy, &set, &target),
-            cost,
+            sizes,
             Priority::Rebalance,
         );
         for at in 0..self.branches.len() {
@@ -366,9 +386,8 @@ impl Layout {
         }
         let (set, policy, from) = (tip.in_sync().collect::<Vec<CsId>>(), tip.policy, *leavers.first()?);
         let chunks: Vec<ChunkId> = group.iter().flat_map(|at| &self.branches[*at].chunks).copied().collect();
-        let on_server = self.branches.iter().filter(|branch| branch.tip.role_of(from).is_some());
-        let cost = ReplicaSize::on(from, world)
-            .cost(chunks.len(), on_server.map(|branch| branch.chunks.len()).sum());
+        let sizes = planner.sizes_on(from).expected();
+        let cost = sizes.cost(&chunks, None);
         let levels = &planner.levels;
         let fits = |to: &CsView| {
             self.count(to.cs) + group.len() <= self.limit
@@ -377,7 +396,7 @@ impl Layout {
         };
         let target = world.pool.relocation(&policy, &set, leavers, &fits, planner.random)?;
         let steps = world.pool.steps(&policy, &set, &target);
-        planner.add(chunks, &steps, cost, Priority::Rebalance);
+        planner.add(chunks, &steps, sizes, Priority::Rebalance);
         group.iter().for_each(|at| self.note_move(*at, &target));
         Some(steps)
     }

@@ -29,7 +29,7 @@ fn missing_replica<'a>(
         width: view.policy.normal.into(),
         beside,
         is_below_minimum,
-        bytes: view.primary().map_or(0, |cs| space::replica_bytes(cs, world)),
+        bytes: view.primary().map_or(0, |cs| space::copy_bytes(view.chunk, cs, None, world)),
     }
 }
 

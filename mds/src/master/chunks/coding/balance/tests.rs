@@ -89,7 +89,7 @@ impl Model {
     /// Scans as a new master does, until three scans have moved nothing. Each scan has 16 slots.
     fn settle(&mut self) {
         let mut balance = Balance::default();
-        let scheduler = Scheduler::new(Limits { from_shard: 8, to_server: 16, moves: 4 });
+        let mut scheduler = Scheduler::new(Limits { from_shard: 8, to_server: 16, moves: 4 });
         let policy = BasePolicy::new(&POLICY, Encoding { data: 4, parity: 2 }, None, &self.pool.tiers());
         let mut quiet = 0;
         for _ in 0..1000 {
@@ -97,6 +97,7 @@ impl Model {
             self.bench.now = self.bench.now.after(Duration::from_secs(3));
             let world = World { servers: self.bench.at_present(), pool: &self.pool, may_place: true };
             balance.moves.clear();
+            balance.occupy(&mut scheduler, world.servers.now);
             balance.measure(&world, true);
             let plan = |(base, set): (usize, &Vec<CsId>)| {
                 let (from, to) = balance.next_move(set, &policy, FRAGMENT_BYTES, &world, &scheduler)?;
