@@ -112,7 +112,8 @@ impl Forks {
 /// Goes on with an unfinished fork. Returns the set of its original, and whom to ask: the servers that have not made it
 /// yet, and the primary of the original, which they wait for.
 pub fn pursue(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) -> Option<(ChunkSet, Vec<ConnId>)> {
-    let (from, missing) = cx.state.chunks().forks().progress(to).filter(|_| !registry.is_old_copy())?;
+    let (from, missing) =
+        cx.state.chunks().forks().progress(to).filter(|_| registry.phase(cx).may_change_chunks())?;
     let view = cx.state.chunk(from)?;
     let asked = missing.iter().copied().chain(view.primary().filter(|cs| !missing.contains(cs)));
     let conns = asked.filter_map(|cs| registry.conn_for(cs, from)).collect();
@@ -147,7 +148,7 @@ pub fn send_repair(
 /// if the set can spare it. In the grace time it may be on its way back, also if this master has closed its session.
 fn leave_out_who_is_gone(view: &ChunkView, awaited: &[CsId], registry: &CsRegistry, cx: &mut Context<'_>) {
     let servers = registry.servers(cx);
-    if registry.in_grace(servers.now) {
+    if servers.phase().awaits_servers() {
         return;
     }
     let is_dead = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
