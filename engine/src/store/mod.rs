@@ -1171,13 +1171,16 @@ impl Store {
                 let listing = related_clones::list(&*parts!(self, io), id, others);
                 self.finish(ticket, Ok(Done::Extents(Box::new(listing))));
             }
-            Request::Share(ticket, _, version, offer) => self.await_checkpoint(
-                io,
-                ticket,
-                id,
-                Lock { blocks, writes: true },
-                Work::Share(version, offer),
-            ),
+            Request::Share(ticket, _, version, offer) => {
+                related_clones::watch(&mut self.chunks, id, &offer);
+                self.await_checkpoint(
+                    io,
+                    ticket,
+                    id,
+                    Lock { blocks, writes: true },
+                    Work::Share(version, offer),
+                )
+            }
         }
     }
 

@@ -6,8 +6,9 @@
 //!
 //! Extents are taken in a checkpoint, without a record, as a clone is created (clone.rs). Only the chunk that takes them
 //! is locked, so each extent of a related clone is checked at that moment. A map page that is not in memory shares nothing.
+//! A related clone may be written meanwhile: a [`Watch`] tells which extents are still as they were when the offer came.
 
-use super::chunks::{Chunk, Chunks, blocks_of};
+use super::chunks::{Chunk, Chunks, Watch, blocks_of};
 use super::pages::Place;
 use super::pages::cache::PageId;
 use super::writeback::Scope;
@@ -105,21 +106,40 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut related_clones: Vec<Version>)
     Listing { version: Version { chunk: id, sequence: chunk.info.last_sequence }, related_clones, extents }
 }
 
-/// An extent of a related clone that has provably the contents which the offer means, and that may be shared in a checkpoint
-/// of this scope.
+/// Watches the related clones of an offer to the chunk `id`, until [`take`].
+pub(super) fn watch(chunks: &mut Chunks, id: ChunkId, offer: &Listing) {
+    let sources = offer.related_clones.iter().filter_map(|related| chunks.get(related.chunk));
+    let watches = sources.filter(|_| chunks[id].born).filter_map(|source| Watch::begin(id, source)).collect();
+    chunks.watches.add(watches);
+}
+
+/// Whether an extent that the offer marks for `related` had the offered contents at the watermark `committed` too. What a
+/// younger chunk shares with the chunk `id`, it has had since it was forked. An older one may have got it just before.
+fn is_offered_at(committed: Sequence, related: Version, id: ChunkId) -> bool {
+    committed == related.sequence
+        || committed < related.sequence && related.chunk > id
+        || on(Mutant::ShareFromAnyVersion)
+}
+
+/// An extent of a related clone that has provably the contents which the offer to the chunk `id` means, and that may be shared
+/// in a checkpoint of this scope: no record that a replay would apply touches it.
 fn shareable(
     parts: &Parts,
-    related: Version,
+    (id, related): (ChunkId, Version),
     nth: u32,
     offered: &Extent,
     scope: &Scope,
 ) -> Option<(Place, Crcs)> {
-    let cut = scope.cut_of(related.chunk);
-    let source = parts.chunks.get(related.chunk).filter(|source| source.written_before <= cut)?;
-    let is_same_version = source.info.committed == related.sequence || on(Mutant::ShareFromAnyVersion);
+    let source = parts.chunks.get(related.chunk)?;
+    let is_proven = |committed, written_before| {
+        is_offered_at(committed, related, id) && written_before <= scope.cut_of(related.chunk)
+    };
+    let watch = parts.chunks.watches.get(id, related.chunk).filter(|watch| watch.is_untouched(nth));
+    let is_same = is_proven(source.info.committed, source.written_before)
+        || watch.is_some_and(|watch| is_proven(watch.committed, watch.written_before));
     // A write in progress was admitted as one that needs no new extent.
-    let is_written = source.locks.any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
-    let (place, crcs) = committed(source, nth).filter(|_| is_same_version && !is_written)?;
+    let is_written = source.locks.has_write(&blocks_of(nth));
+    let (place, crcs) = committed(source, nth).filter(|_| is_same && !is_written)?;
     let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
     (digest(&crcs) == offered.digest && can_share).then_some((place, crcs))
 }
@@ -136,7 +156,7 @@ pub(super) fn take(
     for (nth, offered) in (0..).zip(&mut offer.extents) {
         let (marked, number) = (std::mem::take(&mut offered.same_as), nth / PAGE_EXTENTS);
         let share_from = |n: u32| {
-            Some((n, shareable(parts, *offer.related_clones.get(n as usize)?, nth, offered, scope)?))
+            Some((n, shareable(parts, (id, *offer.related_clones.get(n as usize)?), nth, offered, scope)?))
         };
         let found =
             bits(marked.into()).find_map(share_from).filter(|_| !parts.chunks[id].is_on_disk_only(number));
@@ -154,7 +174,9 @@ pub(super) fn take(
             before.map(|place| parts.space.vacate_place(parts.disk, place)).transpose()?;
         }
     }
+    parts.chunks.watches.end(id);
     for blocks in merged(taken) {
+        parts.chunks.watches.note(id, &blocks);
         let (chunk, _) = parts.chunks.change(id);
         chunk.note_version(version, Sequence(0));
         chunk.add_to_tail(version.sequence, &blocks);

@@ -102,6 +102,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("fork-is-late", super::related_clones::fork_is_late),
     ("clones-are-trimmed", super::placement::clones_are_trimmed),
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
+    ("200-clones-spread", |seed| super::placement::clones_spread(seed, 24, 200)),
+    ("written-clones-keep-sharing", super::placement::written_clones_keep_sharing),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
     ("rack-of-a-full-cluster-is-lost", super::full_cluster::rack_of_a_full_cluster_is_lost),
     ("small-hosts-fill-up", super::domains::small_hosts_fill_up),

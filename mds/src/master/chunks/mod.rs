@@ -20,3 +20,4 @@ pub mod scan_budget;
 pub mod scheduler;
 pub mod sets;
 pub mod sizes;
+pub mod work;

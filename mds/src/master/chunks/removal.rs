@@ -91,9 +91,15 @@ impl Removals {
     }
 
     /// Whether the others have room for all that these servers hold. `None` if the request has to be tried again.
-    pub fn drains_fit(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Result<(), Refusal>> {
+    pub fn drains_fit(
+        &mut self,
+        of: &[CsId],
+        servers: Servers<'_>,
+        pace: Pace,
+    ) -> Option<Result<(), Refusal>> {
         // A request may name a server twice, or any number that don't exist.
-        let of: Vec<CsId> = servers.state.cluster().cs_list().map(|(cs, _)| cs).filter(|cs| of.contains(cs)).collect();
+        let of: Vec<CsId> =
+            servers.state.cluster().cs_list().map(|(cs, _)| cs).filter(|cs| of.contains(cs)).collect();
         let room = self.rehearse(&of, servers, pace)?;
         self.rehearsals.remove(&of);
         Some(room)
@@ -245,7 +251,12 @@ fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(
 }
 
 /// Whether everything it holds can go elsewhere.
-fn can_drain(servers: Servers<'_>, cs: CsId, room: Result<(), Refusal>, dependence: &Dependence) -> Result<(), Refusal> {
+fn can_drain(
+    servers: Servers<'_>,
+    cs: CsId,
+    room: Result<(), Refusal>,
+    dependence: &Dependence,
+) -> Result<(), Refusal> {
     is_known(servers, cs)?;
     let is_there = servers.fitness(cs).serves();
     if !is_there && let Some((count, example)) = described(dependence.last, servers) {

@@ -41,7 +41,8 @@ impl Removal {
         let ask = |link: &mut MdsLink, servers: &[CsInfo], force| -> Outcome {
             servers.iter().try_for_each(|info| Ok(idempotent::may_remove_cs(link, info.cs, force)?))
         };
-        match ask(&mut link, &self.to_drain, false).and_then(|()| self.check_together(&mut link, membership)) {
+        match ask(&mut link, &self.to_drain, false).and_then(|()| self.check_together(&mut link, membership))
+        {
             Err(_) if force => self.to_drop.append(&mut self.to_drain),
             drains => drains?,
         }

@@ -182,7 +182,7 @@ impl Balance {
                     [*from, to].map(|view| Level::of(view, self.flows.on(view.cs, &scheduler.replica_moves)));
                 let moved = || [&pool.views(&rest)[..], &[to]].concat();
                 if difference > self.margin
- && lowers_imbalance(&source, &target, Cost::unshared(bytes as f64))
+                    && lowers_imbalance(&source, &target, Cost::unshared(bytes as f64))
                     && (!only_feeds || is_underfull(to))
                     && Deviation::of(&moved(), policy) <= Deviation::of(&views, policy)
                 {

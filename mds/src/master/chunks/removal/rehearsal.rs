@@ -63,7 +63,8 @@ impl Rehearsal {
                 budget = budget.checked_sub(1)?.saturating_sub(chunks.weight_of(view.chunk) - 1);
                 self.at.1 = view.chunk;
                 let rest: Vec<CsId> = view.in_sync().filter(|other| *other != cs).collect();
-                if rest.iter().filter(|other| !self.leaving.contains(other)).count() < view.wanted_replicas() {
+                if rest.iter().filter(|other| !self.leaving.contains(other)).count() < view.wanted_replicas()
+                {
                     let bytes = match queries::knows_related_clones(state, view.chunk) {
                         true => sizes.beside_related_clones(view.chunk),
                         false => sizes.of(view.chunk).held_bytes,
@@ -75,7 +76,8 @@ impl Rehearsal {
                 budget = budget.checked_sub(1)?;
                 self.at.2 = fragment;
                 let (base, record, _) = chunks.coded().base_with(fragment).expect("it belongs to a base");
-                if let Some(user) = chunks.coded().users_of(base).next().and_then(|chunk| state.chunk(chunk)) {
+                if let Some(user) = chunks.coded().users_of(base).next().and_then(|chunk| state.chunk(chunk))
+                {
                     let rest: Vec<CsId> = record.holders().into_iter().filter(|other| *other != cs).collect();
                     let policy = user.policy.for_fragments(record.parity);
                     let work = self.place(fragment_bytes(record), cs, &rest, &policy);
@@ -94,7 +96,8 @@ impl Rehearsal {
         let shares_domain =
             self.views.get(&from).is_some_and(|from| shared(&[&rest[..], &[from]].concat()) > shared(&rest));
         let is_allowed = |to: &CsView| {
-            rest.iter().all(|other| other.cs != to.cs) && (shares_domain || !is_domain_full(to, &rest, policy))
+            rest.iter().all(|other| other.cs != to.cs)
+                && (shares_domain || !is_domain_full(to, &rest, policy))
         };
         let (mut left, mut passed) = (bytes, 0);
         while left > 0 {
@@ -116,7 +119,8 @@ impl Rehearsal {
             self.outcome.moved += bytes;
             self.outcome.missing += left;
             let has_room = self.rooms.first().is_some_and(|(Reverse(room), _)| *room > 0);
-            self.outcome.barred_by = self.outcome.barred_by.or((left > 0 && has_room).then_some(policy.domain));
+            self.outcome.barred_by =
+                self.outcome.barred_by.or((left > 0 && has_room).then_some(policy.domain));
         }
         passed / SERVERS_PER_CHUNK
     }

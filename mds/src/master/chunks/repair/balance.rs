@@ -189,8 +189,12 @@ impl Balance {
                     return false;
                 }
                 let level = planner.levels.get(cs).expect("it is up");
-                let least = if purpose == Purpose::Level { 0.0 } else { purpose.least_difference(world.balance_margin) };
- let may_pay = level.least_share() - lowest > least;
+                let least = if purpose == Purpose::Level {
+                    0.0
+                } else {
+                    purpose.least_difference(world.balance_margin)
+                };
+                let may_pay = level.least_share() - lowest > least;
                 gives(&level) && may_pay && self.relieve(Donor { cs, purpose }, &targets, planner)
             });
         }
@@ -248,8 +252,10 @@ impl Balance {
         if !planner.is_free(chunk) {
             return Outcome::Busy;
         }
-        let Some(view) =
-            world.state.chunk(chunk).filter(|view| is_worth_moving(view, world.state) && is_movable(view, world))
+        let Some(view) = world
+            .state
+            .chunk(chunk)
+            .filter(|view| is_worth_moving(view, world.state) && is_movable(view, world))
         else {
             return Outcome::Vain(1);
         };
@@ -325,7 +331,8 @@ impl Balance {
         let room = if sheds { usize::MAX } else { room_for_branches(&related_clones.family, to, planner) };
         let is_counted = parts.iter().flatten().all(|chunk| Size::of(*chunk, world.state).is_some());
         // A split is for good, and the whole family may pay once the reports are in.
-        let may_split = sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
+        let may_split =
+            sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
         loop {
             let chunks = parts.concat();
             if !sheds && !is_counted && chunks.len() < related_clones.count {
@@ -358,7 +365,8 @@ fn is_worth_moving(view: &ChunkView, state: &State) -> bool {
     let coded = state.chunks().coded();
     coded.base_link(view.chunk).is_none_or(|link| {
         let overlay_bytes = Size::of(view.chunk, state).map_or(0, |size| size.held_bytes);
-        link.stage == Stage::Coded && coded.base(link.base).is_some_and(|base| overlay_bytes > fragment_bytes(base))
+        link.stage == Stage::Coded
+            && coded.base(link.base).is_some_and(|base| overlay_bytes > fragment_bytes(base))
     })
 }
 

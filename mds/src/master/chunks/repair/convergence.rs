@@ -82,7 +82,8 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     let levels = &planner.levels;
     let has_room = |to: &CsView| {
         levels.get(to.cs).is_some_and(|level| {
-            let ceiling = |margins: f64| (levels.mean(level.tier) + margins * world.balance_margin) * level.total;
+            let ceiling =
+                |margins: f64| (levels.mean(level.tier) + margins * world.balance_margin) * level.total;
             level.fits_rebalancing(taken)
                 && level.most + taken / 2.0 <= ceiling(1.0)
                 && level.most + taken <= ceiling(FAR_ABOVE)

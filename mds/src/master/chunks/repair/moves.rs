@@ -12,6 +12,7 @@
 use super::{World, source_of};
 use crate::master::chunks::placement::{CsView, Deviation};
 use crate::master::chunks::scheduler::{Flow, Flows, Priority, Scheduler};
+use crate::master::chunks::work::{Reason, WorkTable};
 use crate::state::ChunkView;
 use shards::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
@@ -47,7 +48,8 @@ impl BatchHop {
     fn split_off(&mut self, nth: usize) -> Hop {
         let (rest, taken_bytes) = (&mut self.rest.flow, self.taken_bytes[nth]);
         let freed_bytes = if nth + 1 == self.taken_bytes.len() { rest.freed_bytes } else { 0 };
-        (rest.freed_bytes, rest.taken_bytes) = (rest.freed_bytes - freed_bytes, rest.taken_bytes - taken_bytes);
+        (rest.freed_bytes, rest.taken_bytes) =
+            (rest.freed_bytes - freed_bytes, rest.taken_bytes - taken_bytes);
         Hop { flow: Flow { freed_bytes, taken_bytes }, ..self.rest }
     }
 }
@@ -78,8 +80,7 @@ pub struct Orders {
 pub struct Launcher<'a> {
     pub world: &'a World<'a>,
     pub scheduler: &'a mut Scheduler,
-    /// Whether a chunk is being copied, or a change of its set is in flight.
-    pub is_changing: &'a dyn Fn(ChunkId) -> bool,
+    pub work: &'a WorkTable,
     pub orders: Orders,
 }
 
@@ -134,7 +135,9 @@ impl Moves {
         let mut set: Vec<CsId> = view.in_sync().collect();
         let planned =
             self.planned.get(&view.chunk).into_iter().flat_map(|(batch, _)| &self.batches[batch].hops);
-        for hop in self.running.get(&view.chunk).map(|(hop, _)| hop).into_iter().chain(planned.map(|hop| &hop.rest)) {
+        for hop in
+            self.running.get(&view.chunk).map(|(hop, _)| hop).into_iter().chain(planned.map(|hop| &hop.rest))
+        {
             if set.contains(&hop.from) {
                 set.retain(|cs| *cs != hop.from && *cs != hop.to);
                 set.push(hop.to);
@@ -259,7 +262,7 @@ impl Moves {
             };
             let waits_for_related_clone = batch.chunks[..batch.begun].iter().any(is_copied)
                 && !super::families::may_go_beside(chunk, hop.to, &is_copied, world.state);
-            if waits_for_related_clone || (launcher.is_changing)(chunk) {
+            if waits_for_related_clone || !launcher.work.admits(chunk, Reason::Move(batch.priority)) {
                 return true;
             }
             match world.state.chunk(chunk).filter(|view| may_move(view, hop.from, to, world)) {

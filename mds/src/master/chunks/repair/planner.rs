@@ -7,6 +7,7 @@ use super::moves::{BatchHop, Hop, Launcher, Moves, is_movable};
 use crate::master::chunks::placement::Random;
 use crate::master::chunks::scheduler::{Flow, Priority};
 use crate::master::chunks::sizes::Sizes;
+use crate::master::chunks::work::Reason;
 use crate::state::ChunkView;
 use wire::{ChunkId, CsId};
 
@@ -41,9 +42,9 @@ impl<'a> Planner<'a, '_> {
         self.checks.checked_sub(1).map(|left| self.checks = left)
     }
 
-    /// Whether nothing else is being done with a chunk.
+    /// Whether a move of a chunk may be planned. One that is not urgent begins when a conversion has ended.
     pub fn is_free(&self, chunk: ChunkId) -> bool {
-        !self.moves.contains(chunk) && !(self.launcher.is_changing)(chunk)
+        !self.moves.contains(chunk) && self.launcher.work.admits(chunk, Reason::Move(Priority::Drain))
     }
 
     /// The chunks of a server, beginning with a random one.
@@ -88,7 +89,13 @@ impl<'a> Planner<'a, '_> {
     }
 
     /// Plans that the chunks make these steps. `sizes` gives those that the moves were judged by.
-    pub fn add(&mut self, chunks: Vec<ChunkId>, steps: &[(CsId, CsId)], sizes: Sizes<'_>, priority: Priority) {
+    pub fn add(
+        &mut self,
+        chunks: Vec<ChunkId>,
+        steps: &[(CsId, CsId)],
+        sizes: Sizes<'_>,
+        priority: Priority,
+    ) {
         let freed_bytes = sizes.freed(&chunks);
         let hop = |&(from, to): &(CsId, CsId)| {
             let taken_bytes = sizes.taken(&chunks, Some(to));

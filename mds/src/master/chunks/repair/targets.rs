@@ -1,9 +1,9 @@
 //! The server to which repair copies a chunk, and the space that the copy may take there.
 
-use super::queue::Urgency;
 use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
 use crate::master::chunks::placement::{self, Claim, CsView, Deviation, Missing};
-use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
+use crate::master::chunks::work::Urgency;
+use crate::state::{self, ChunkView, Liveness};
 use wire::data::MAX_REPLICAS;
 use wire::{CsId, Role};
 
@@ -118,12 +118,19 @@ pub(super) fn move_closer(
 ) -> Plan {
     let Some(urgency) = world.reason_to_move(view) else { return Plan::Nothing };
     let set = world.without_surplus(view);
+    // A replica that would make its own tier short of space again stays on the other one.
+    let claim = if urgency == Urgency::OtherTier { Claim::NewData } else { Claim::BelowMinimum };
+    let bytes =
+        |to: Option<CsId>| view.primary().map_or(0, |from| space::copy_bytes(view.chunk, from, to, world));
+    let most_bytes = bytes(None);
+    let fits = |c: &CsView| most_bytes <= c.room_for(claim) || bytes(Some(c.cs)) <= c.room_for(claim);
     // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
     let can_take = |c: &CsView| {
         view.role_of(c.cs).is_none()
             && !is_unfillable(c.cs)
             && !world.fitness(c.cs).pauses_repair()
             && c.room_for(Claim::Repair) > 0
+            && fits(c)
     };
     if view.replicas.len() >= MAX_REPLICAS {
         let candidates: Vec<&CsView> =
@@ -145,8 +152,6 @@ pub(super) fn move_closer(
 
 pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) -> Plan {
     let Some(source) = source_of(view, world.registry) else { return Plan::Nothing };
-    let action = SetAction::AddLearner { cs: target };
-    let change = SetChange { chunk: view.chunk, epoch: view.epoch, action };
     let coded = world.state.chunks().coded();
     let link = coded.base_link(view.chunk);
     let is_small =
@@ -162,5 +167,5 @@ pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &
     });
     let goes_last = claim == Some(Claim::Duplicate) && view.in_sync().count() > 1;
     let urgency = if goes_last { Urgency::Duplicate } else { urgency };
-    Plan::Copy { change, source, target, urgency, claim }
+    Plan::Copy { view: view.clone(), source, target, urgency, claim }
 }

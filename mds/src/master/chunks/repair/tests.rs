@@ -10,6 +10,7 @@ mod rebalancing;
 mod replacement;
 mod rooms;
 mod senders;
+mod sizes;
 mod space;
 
 use super::*;
@@ -20,9 +21,11 @@ use crate::master::servers::registry::Registration;
 use crate::master::servers::{Fitness, Servers, position_keeper};
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, config, queries};
+use crate::state::{SpaceOp, StoredCount};
 use std::net::SocketAddr;
 use wire::cs_api::{Load, Space};
 use wire::mds_api::{FileKind, MdsReply};
+use wire::space::{ChunkCount, CountQuery, Counted};
 use wire::{ClientId, FileId, ROOT, ShardIndex};
 
 const ITERATION: Duration = Duration::from_millis(20);
@@ -52,6 +55,12 @@ pub struct Bench {
     writes: BTreeMap<CsId, u64>,
     /// Bytes of a replica on a server of 100 GB; `None`: half of the space is used whatever it holds.
     pub replica_bytes: Option<u64>,
+    /// The sizes of single chunks, if `replica_bytes` is 0, and of single servers.
+    chunk_bytes: BTreeMap<ChunkId, u64>,
+    total_bytes: BTreeMap<CsId, u64>,
+    /// Whether the servers count the chunks, and what the last counts were made of.
+    are_counted: bool,
+    counted: (Option<u64>, u64, ChunkId, usize),
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
     pub shared_bytes: BTreeMap<CsId, u64>,
     /// How many iterations after each whole second a server reports, if any.
@@ -98,6 +107,10 @@ impl Bench {
             writes_per_s: 0,
             writes: BTreeMap::new(),
             replica_bytes: None,
+            chunk_bytes: BTreeMap::new(),
+            total_bytes: BTreeMap::new(),
+            are_counted: true,
+            counted: Default::default(),
             shared_bytes: BTreeMap::new(),
             report_iterations: BTreeMap::new(),
             copies_to: BTreeMap::new(),
@@ -223,7 +236,9 @@ impl Bench {
     fn servers(&self) -> BTreeMap<CsId, CsView> {
         let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped);
         there
-            .map(|(cs, record)| (cs, CsView { margin_bytes: 5 * GB, ..self.registry.view(cs, record) }))
+            .map(|(cs, record)| {
+                (cs, CsView { margin_bytes: self.total(cs) / 20, ..self.registry.view(cs, record) })
+            })
             .collect()
     }
 
@@ -234,6 +249,33 @@ impl Bench {
             Deviation::of(&set, &view.policy) != Deviation::default()
         };
         self.views().iter().filter(deviates).count()
+    }
+
+    fn total(&self, cs: CsId) -> u64 {
+        self.total_bytes.get(&cs).copied().unwrap_or(100 * GB)
+    }
+
+    /// Stores the counts of all chunks, if any is outdated.
+    fn count(&mut self) {
+        let facts =
+            (self.replica_bytes, self.common_bytes, self.state.chunks().newest(), self.chunk_bytes.len());
+        let Some(usual) = self.replica_bytes.filter(|_| self.are_counted && self.counted != facts) else {
+            return;
+        };
+        self.counted = facts;
+        let extents = |bytes: u64| u16::try_from(bytes / wire::extents::EXTENT_BYTES).unwrap_or(u16::MAX);
+        let count = |chunk: ChunkId| {
+            let original = self.state.chunks().ancestry().original_of(chunk);
+            let bytes = self.chunk_bytes.get(&chunk).copied().unwrap_or(usual);
+            let inherited = original.map_or(0, |_| self.common_bytes);
+            let count = ChunkCount { held: extents(bytes), written: extents(bytes - inherited), released: 0 };
+            (
+                chunk,
+                StoredCount::new(Counted { query: CountQuery { chunk, original, shared: original }, count }),
+            )
+        };
+        let counts = self.state.chunks().ids_after(ChunkId(0)).map(count).collect();
+        self.apply(Command::internal(1, Internal::Space(Box::new(SpaceOp::Counts(counts)))));
     }
 
     fn space(&self, cs: CsId) -> Space {
@@ -249,10 +291,12 @@ impl Bench {
             shared_bytes +=
                 (families.len() - BTreeSet::from_iter(&families).len()) as u64 * self.common_bytes;
         }
-        let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes);
+        let sized = self.chunk_bytes.iter().filter(|(chunk, _)| self.state.chunks().is_on(cs, **chunk));
+        let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes)
+            + sized.map(|(_, bytes)| bytes).sum::<u64>();
         Space {
-            total_bytes: 100 * GB,
-            free_bytes: (100 * GB).saturating_sub(used_bytes),
+            total_bytes: self.total(cs),
+            free_bytes: self.total(cs).saturating_sub(used_bytes),
             shared_bytes,
             chunks,
         }
@@ -288,6 +332,7 @@ impl Bench {
 
     /// Calls `act` with the world of this moment.
     fn with_world<T>(&mut self, act: impl FnOnce(&mut Repair, &World<'_>, placement::Random) -> T) -> T {
+        self.count();
         let servers = self.servers();
         let dropped: Vec<CsId> =
             self.pool.servers().keys().copied().filter(|cs| !servers.contains_key(cs)).collect();
@@ -403,7 +448,7 @@ impl Bench {
             panic!("no outcomes")
         };
         for (change, outcome) in changes.iter().zip(outcomes) {
-            self.repair.primary_roles().change_done(change.chunk, outcome);
+            self.repair.follows_writer(change.chunk, outcome);
         }
     }
 
@@ -624,10 +669,12 @@ fn chunks_that_may_get_no_new_place_are_not_looked_at_again_and_again() {
     b.may_place = false;
     b.disconnect(cs[2]);
     let last = b.views()[999].chunk;
-    b.run_until(2000, |b| b.state.chunk(last).unwrap().in_sync().count() == 2 && b.repair.queue.is_empty());
+    b.run_until(2000, |b| {
+        b.state.chunk(last).unwrap().in_sync().count() == 2 && b.repair.work.queue().is_empty()
+    });
     for _ in 0..1000 {
         b.iterate();
-        assert!(b.repair.queue.is_empty(), "others would wait for them");
+        assert!(b.repair.work.queue().is_empty(), "others would wait for them");
     }
     b.may_place = true;
     b.run_until(1000, |b| b.copies() > 0);
@@ -667,7 +714,7 @@ fn copies_held_up_by_damage_hold_up_no_others() {
         b.repair.may_give_up(view.chunk, view.epoch, false, &b.state);
     }
     b.run_until(100, |b| b.repair.stat(b.now).copying == 8);
-    let held_up = |b: &Bench| b.repair.fills.values().filter(|fill| fill.is_held_up).count();
+    let held_up = |b: &Bench| b.repair.work.fills().filter(|(_, fill)| fill.is_held_up).count();
     b.iterations(600);
     assert_eq!(held_up(&b), 4, "also when the primary has been reminded");
     let view = b.views().remove(0);
@@ -1101,12 +1148,12 @@ fn while_very_many_are_queued_others_join_them_only_if_they_can_not_wait() {
     b.drain(cs[4], true);
     b.find_slow(cs[3]);
     let source = (cs[0], ShardIndex(0));
-    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, Urgency::OtherTier));
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.wait(ChunkId(n), source, Urgency::OtherTier));
     b.iterate();
     let replicas = |b: &Bench| b.views().iter().map(|v| v.replicas.len()).collect::<Vec<_>>();
     assert_eq!(replicas(&b), [3, 2, 3, 2], "the others are copied");
     assert_eq!(b.views()[3].primary(), Some(cs[1]), "the slow server leads no more");
-    b.repair.queue = Queue::default();
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.forget(ChunkId(n)));
     b.run_until(1000, |b| replicas(b) == [2, 2, 2, 2]);
 }
 
@@ -1121,16 +1168,17 @@ fn more_replicas_for_all_chunks_do_not_queue_them_all() {
     b.drain(cs[3], true);
     let (source, urgency) = ((CsId(99), ShardIndex(0)), Urgency::Missing { in_sync: 2 });
     b.limits.from_shard = 0;
-    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, urgency));
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.wait(ChunkId(n), source, urgency));
     b.iterations(5);
     let stages: Vec<Stage> = b.views().iter().map(|view| b.repair.stage(view.chunk)).collect();
     assert_eq!(stages, [Stage::Idle, Stage::Waiting, Stage::Waiting], "those in more danger are queued");
     let first = b.views()[0].chunk;
-    b.repair.unplaceable.insert(first.0);
+    b.repair.work.set_unplaceable(first, true);
     b.repair.scan_anew(&b.state);
     b.iterations(5);
     assert_eq!(b.repair.stage(first), Stage::WithoutPlace, "nor is one queued that has had no place");
-    (b.repair.queue, b.limits.from_shard) = (Queue::default(), 8);
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.work.forget(ChunkId(n)));
+    b.limits.from_shard = 8;
     b.run_until(2000, |b| b.views().iter().all(|view| view.in_sync().count() == 3));
 }
 
