@@ -1,4 +1,4 @@
-//! A chunk server is added to a full cluster of real processes: data moves to it, but not more than necessary.
+//! Rebalancing with real processes: data moves to a new chunk server, but not more than necessary, and moves end.
 
 use crate::common::{Cluster, pattern, read, wait_until, write_synced};
 use std::time::{Duration, Instant};
@@ -22,6 +22,35 @@ fn look(c: &Cluster) -> (Vec<u64>, u64, Vec<f64>) {
     )
 }
 
+fn await_rest(c: &Cluster, rest: Duration) {
+    let mut last = (0, Instant::now());
+    wait_until("the moves to end", LONG, || {
+        let copies = look(c).1;
+        if copies != last.0 {
+            last = (copies, Instant::now());
+        }
+        last.1.elapsed() > rest
+    });
+}
+
+#[test]
+fn a_chunk_that_is_far_larger_than_the_others_does_not_move_to_and_fro() {
+    let c = Cluster::new("balance-sizes");
+    c.up_with(&["--mds", "1", "--cs", "4", "--shards", "1", "--capacity", "512M"]);
+    c.tolerate_silence();
+    let large = pattern(1, 60 << 8);
+    write_synced(&c.mnt("large"), &large);
+    for n in 0..8 {
+        write_synced(&c.mnt(&format!("small{n}")), &pattern(2, 1 << 8));
+    }
+    // Whichever server lacks the large chunk is emptier by twice the margin.
+    await_rest(&c, 3 * REST);
+    let (replicas, copies, shares) = look(&c);
+    assert!(copies <= 8, "{copies} copies, where each small chunk can move once: {replicas:?}, {shares:.3?}");
+    assert!(!c.try_admin(&["health"]).text.contains("REPAIR_LOOP"));
+    assert!(read(&c.mnt("large")) == large);
+}
+
 #[test]
 fn an_added_server_gets_its_share_and_nothing_moves_twice() {
     let c = Cluster::new("balance");
@@ -42,14 +71,7 @@ fn an_added_server_gets_its_share_and_nothing_moves_twice() {
     });
     c.wait_healthy();
     // The last moves wait for reports that show the previous ones, which takes time on a busy machine.
-    let mut last = (0, Instant::now());
-    wait_until("the moves to end", LONG, || {
-        let copies = look(&c).1;
-        if copies != last.0 {
-            last = (copies, Instant::now());
-        }
-        last.1.elapsed() > REST
-    });
+    await_rest(&c, REST);
     let (replicas, copies, shares) = look(&c);
     let needed = total as f64 / 4.0;
     println!("replicas {before:?}, then {replicas:?}; levels {shares:.3?}; {copies} copies, {needed} needed");

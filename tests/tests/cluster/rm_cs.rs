@@ -161,6 +161,36 @@ fn removals_are_cancelled_forced_and_refused() {
 }
 
 #[test]
+fn a_drain_is_refused_if_only_servers_that_have_the_chunks_have_room() {
+    let c = Cluster::new("rm-cs-room");
+    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "1G"]);
+    c.admin(&["set-config", "mds.balance.margin=0"]);
+    c.admin(&["set-attr", "/", "chunk-size=4M"]);
+    let image = pattern(4, 140 << 8);
+    write_synced(&c.mnt("image"), &image);
+    c.up_with(&["--cs", "4", "--capacity", "128M"]);
+    c.wait_healthy();
+    wait_until("the data is counted", LONG, || {
+        c.try_admin(&["rm-cs", "--dry-run", "1"]).text.contains("move 140 MB")
+    });
+    let before = replicas_on(&c, 1);
+    c.try_admin(&["rm-cs", "1"]).refused(&[
+        "would move 140 MB",
+        "MB of free space",
+        "failure-domain",
+        "Nothing was changed",
+    ]);
+    assert!(!c.admin(&["stat"]).contains("draining"));
+    assert_eq!((replicas_on(&c, 1), replicas_on(&c, 4)), (before, 0));
+
+    c.up_with(&["--cs", "5", "--capacity", "256M"]);
+    c.admin(&["rm-cs", "--wait", "1"]);
+    c.try_admin(&["rm-cs", "5"]).refused(&["MB of free space"]);
+    c.admin(&["rm-cs", "-f", "5"]);
+    assert!(read(&c.mnt("image")) == image);
+}
+
+#[test]
 fn clones_that_fit_only_together_are_moved_together() {
     let c = Cluster::new("rm-cs-clones");
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "256M"]);

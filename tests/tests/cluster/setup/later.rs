@@ -204,6 +204,29 @@ fn a_drained_drive_is_erased_and_a_dropped_one_is_not() {
 }
 
 #[test]
+fn disks_whose_data_fits_only_on_each_other_are_not_removed_together() {
+    let Some(site) = Site::new("setup-room", 2, 3) else { return };
+    site.cluster(1, &["$D0", "$D1 $D2"]);
+    let ballast =
+        "cd $(findmnt -nfo TARGET $D0); fallocate -l $(($(df -m --output=avail . | tail -1) - 380))M ballast";
+    site.on(1, ballast).ok();
+    site.on(
+        1,
+        "pstorage set-attr / chunk-size=4M; dd if=/dev/urandom of=/mnt/c1/large bs=4M count=100 conv=fsync",
+    )
+    .ok();
+    wait_until("the servers have reported", TIMEOUT, || {
+        site.on(2, "pstorage remove-disk $D1 $D2 -n").code != 0
+    });
+    site.on(2, "pstorage remove-disk $D1 -n").ok();
+    site.on(2, "pstorage remove-disk $D1 $D2").refused(&["CS#2, CS#3", "MB of free space"]);
+    site.on(1, "pstorage host remove host2").refused(&["CS#2, CS#3", "MB of free space"]);
+    assert!(!site.on(1, "pstorage stat").ok().contains("draining"));
+    assert!(site.on(2, "pstorage remove-disk $D1 $D2 --force -n").text.contains("only good replica"));
+    site.assert_intact();
+}
+
+#[test]
 fn disks_that_are_replaced_one_by_one_share_their_new_ssd() {
     let Some(site) = Site::new("setup-successors", 1, 5) else { return };
     site.json(1, "init c1 --replicas 1 --no-mount --no-volumed");
