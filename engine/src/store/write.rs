@@ -223,6 +223,7 @@ impl Writes {
     }
 
     pub fn start_no_op(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId, version: WriteVersion) {
+        parts.chunks.held(chunk).locks.has_no_op = true;
         self.start_bare(parts, ticket, chunk, version, 0..1, Change::NoOp);
     }
 
@@ -503,11 +504,15 @@ impl Write {
             }
             _ => {}
         }
-        let (chunk, backlog) = chunks.change(self.chunk);
-        chunk.note_version(&self.version, self.complete);
         if matches!(self.change, Change::NoOp | Change::Clone { .. }) {
+            let (chunk, _) = chunks.change(self.chunk);
+            chunk.note_version(&self.version, self.complete);
+            chunk.locks.has_no_op = false;
             return Vec::new();
         }
+        chunks.watches.note(self.chunk.id, &self.blocks);
+        let (chunk, backlog) = chunks.change(self.chunk);
+        chunk.note_version(&self.version, self.complete);
         chunk.written_before = durable_before;
         chunk.add_to_tail(self.version.sequence, &self.blocks);
         let Change::Data(data) = &self.change else {
@@ -585,6 +590,7 @@ impl Data {
 /// Removes a chunk, and returns the places that no page names for it any more.
 #[cold]
 fn delete(chunks: &mut Chunks, space: &mut Space, id: ChunkId) -> Vec<Place> {
+    chunks.watches.note(id, &Lock::ALL_BLOCKS);
     let (mut gone, dropped) = sharing::delete(chunks, space, id).expect("the delete has locked it");
     // Requests that were queued behind the delete start on a new chunk.
     if gone.locks.has_queue() {

@@ -208,6 +208,38 @@ pub fn clones_spread(seed: u64, servers: usize, clones: usize) -> Result<(), Str
     }
 }
 
+/// All clones write without a pause for as long as they are moved. Each batch of them brings one copy of the template's data.
+pub fn written_clones_keep_sharing(seed: u64) -> Result<(), String> {
+    const COMMON: usize = 12;
+    let (servers, clones) = (9, 36);
+    let cluster = &mut cluster_of(seed, servers, 1 << 30)?;
+    let template = Disk::template(cluster, COMMON)?;
+    let mut disks =
+        (0..clones).map(|n| template.clone_as(cluster, n)).collect::<Result<Vec<Disk>, String>>()?;
+    let (mut copies, mut copied_at) = (0, cluster.world.now());
+    while copies == 0 || cluster.world.now().since(copied_at) < Duration::from_millis(500) {
+        for disk in &disks {
+            write(cluster, disk.file, COMMON * EXTENT, BLOCK_BYTES, 2)?;
+        }
+        if cluster.world.now().since(copied_at) > QUIET {
+            return Err("the clones are not spread".into());
+        }
+        if cluster.filled().full_copies > copies {
+            (copies, copied_at) = (cluster.filled().full_copies, cluster.world.now());
+        }
+    }
+    disks.iter_mut().try_for_each(|disk| disk.write(cluster, COMMON, 3))?;
+    settle(cluster)?;
+    disks.iter().try_for_each(|disk| disk.verify(cluster, EXTENTS))?;
+    let extents = cluster.stat()?.cs.iter().map(used_bytes).sum::<u64>() as usize / EXTENT;
+    let templates = extents.saturating_sub(3 * clones) as f64 / COMMON as f64;
+    println!("{templates:.1} copies of the template after {} moves", cluster.filled().full_copies);
+    match templates <= 2.0 * servers as f64 {
+        true => Ok(()),
+        false => Err(format!("{servers} servers hold the template's data {templates:.1} times")),
+    }
+}
+
 /// The clones write as fast as they can, until the first is told that there is no space.
 pub fn clones_fill_the_cluster(seed: u64, servers: usize, clones: usize) -> Result<(), String> {
     // They could write a quarter more than fits.

@@ -4,7 +4,9 @@ use pstorage_tests::simulator::placement;
 
 #[test]
 fn of_200_clones_on_24_servers_none_takes_twice_the_mean() {
-    placement::clones_spread(9, 24, 200).unwrap();
+    for seed in [3, 4, 5, 9] {
+        placement::clones_spread(seed, 24, 200).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    }
 }
 
 #[test]

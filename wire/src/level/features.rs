@@ -36,6 +36,7 @@ features! {
     L10 WaitingInitiators "noting which initiators wait for a stopped target";
     L10 GatewayTls "TLS between iSCSI gateways";
     L10 AutomaticTrash "the value auto";
+    L10 DrainsFit "checking the space for several drains at once";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";
 }

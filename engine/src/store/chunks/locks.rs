@@ -4,6 +4,7 @@ use crate::ranges::overlaps;
 use crate::store::request::{Lock, Request};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 #[derive(Default)]
 pub struct Locks {
@@ -11,6 +12,8 @@ pub struct Locks {
     held: SmallVec<[(u64, Lock); 1]>,
     /// How many of `held` are for writing.
     writers: u32,
+    /// The lock on the first block is that of a write of no blocks.
+    pub has_no_op: bool,
     /// `None` until a request has had to wait.
     queue: Option<Box<Queue>>,
 }
@@ -38,6 +41,13 @@ impl Locks {
     pub fn any(&self, is_meant: impl Fn(&Lock) -> bool) -> bool {
         self.held().any(&is_meant)
             || self.queue.as_ref().is_some_and(|queue| queue.iter().any(|(lock, _)| is_meant(lock)))
+    }
+
+    /// True if a write or discard of one of these blocks is in progress. One that only waits may count too.
+    pub fn has_write(&self, blocks: &Range<u32>) -> bool {
+        self.any(|lock| {
+            lock.writes && overlaps(&lock.blocks, blocks) && !(self.has_no_op && lock.blocks == (0..1))
+        })
     }
 
     /// False spares each read of a deep queue a look at all the others.

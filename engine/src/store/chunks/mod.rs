@@ -14,6 +14,7 @@ mod locks;
 pub mod overlay;
 mod pending;
 mod table;
+mod watches;
 
 use crate::handle::ChunkHandle;
 use changes::Changes;
@@ -22,6 +23,8 @@ use index::Index;
 use overlay::Backlog;
 use pending::PendingClones;
 use table::Table;
+pub use watches::Watch;
+use watches::Watches;
 
 use super::api::{ChunkInfo, Tail};
 use super::has_bit;
@@ -42,6 +45,7 @@ pub struct Chunks {
     /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
     torn: Vec<(ChunkId, TailEntry)>,
     pub pending: PendingClones,
+    pub watches: Watches,
     pub index: Index,
     pub deltas: DeltaLog,
     pub pool: Pool,

@@ -134,3 +134,35 @@ fn a_clone_writes_each_map_page_once() {
     let taken = b.io.disk().used_bytes() - before;
     assert!(taken < 40 * BLOCK_BYTES as u64, "{taken} bytes for 32 map pages and the index");
 }
+
+/// The extents that chunk 2 takes of the younger chunk 3, which has four of ones at watermark 1.
+fn taken_of_younger(before: &dyn Fn(&mut Bench, &mut Listing), meanwhile: &dyn Fn(&mut Bench)) -> Vec<usize> {
+    let mut b = Bench::new();
+    b.put(3, 0, &[1; 64], 1);
+    b.store.note_committed(ChunkId(3), Sequence(1));
+    b.put(2, 100, &[2], 1);
+    let mut offer = b.offer_of(3);
+    before(&mut b, &mut offer);
+    // As if the request had come now, and its checkpoint were late.
+    super::super::related_clones::watch(&mut b.store.chunks, ChunkId(2), &offer);
+    meanwhile(&mut b);
+    let ticket = b.share(2, offer, 2);
+    let taken = marked(&b.listing_of(ticket));
+    let mut b = b.crash(1);
+    for nth in &taken {
+        assert_eq!(b.read(2, *nth as u32 * 16, 16).unwrap(), [1; 16]);
+    }
+    taken
+}
+
+#[test]
+fn a_source_that_is_being_written_shares_the_extents_that_the_writes_leave_alone() {
+    let rewrite = |b: &mut Bench| {
+        b.put(3, 32, &[1; 16], 2);
+        b.store.note_committed(ChunkId(3), Sequence(2));
+    };
+    assert_eq!(taken_of_younger(&|_, _| {}, &rewrite), [0, 1, 3], "after the offer has come");
+    assert_eq!(taken_of_younger(&|b, _| rewrite(b), &|_| {}), [0; 0], "before: nobody knows where");
+    let is_behind = |_: &mut Bench, offer: &mut Listing| offer.related_clones[0].sequence = Sequence(5);
+    assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0, 1, 2, 3], "it has had them since its fork");
+}

@@ -19,4 +19,5 @@ pub mod salvage;
 pub mod scan_budget;
 pub mod scheduler;
 pub mod sets;
+pub mod sizes;
 pub mod work;

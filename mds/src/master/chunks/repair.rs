@@ -37,6 +37,7 @@ mod targets;
 mod world;
 
 pub use super::work::Stage;
+pub use levels::{FAR_ABOVE, Level, lowers_imbalance};
 use world::Version;
 pub use world::World;
 
@@ -433,7 +434,8 @@ impl Repair {
     }
 
     fn reserve(&mut self, view: &ChunkView, target: CsId, reason: Reason, world: &World<'_>) {
-        let bytes = view.primary().map_or(0, |primary| space::replica_bytes(primary, world));
+        let bytes =
+            view.primary().map_or(0, |primary| space::copy_bytes(view.chunk, primary, Some(target), world));
         self.work.reserve(view.chunk, target, bytes, reason);
     }
 

@@ -124,7 +124,7 @@ pub(super) struct Rebuilder {
     unconfirmed_servers: BTreeMap<CsId, usize>,
     /// Bases that a recovery has found, and whose fragments were verified since.
     recovered: BTreeSet<ChunkId>,
-    balance: Balance,
+    pub balance: Balance,
     scan: BaseScan,
     /// The last base that was verified for the scrub.
     scrubbed: Option<ChunkId>,

@@ -145,6 +145,7 @@ impl Coding {
         let mut jobs = Jobs::new(work, &mut self.pauses);
         jobs.review(registry, cx);
         jobs.occupy(scheduler, registry);
+        self.rebuilder.balance.occupy(scheduler, cx.now());
     }
 
     /// `is_calm`: no replica is being repaired.

@@ -29,7 +29,7 @@ fn missing_replica<'a>(
         width: view.policy.normal.into(),
         beside,
         is_below_minimum,
-        bytes: view.primary().map_or(0, |cs| space::replica_bytes(cs, world)),
+        bytes: view.primary().map_or(0, |cs| space::copy_bytes(view.chunk, cs, None, world)),
     }
 }
 
@@ -122,12 +122,19 @@ pub(super) fn move_closer(
     }
     let Some(urgency) = world.reason_to_move(view) else { return Plan::Nothing };
     let set = world.without_surplus(view);
+    // A replica that would make its own tier short of space again stays on the other one.
+    let claim = if urgency == Urgency::OtherTier { Claim::NewData } else { Claim::BelowMinimum };
+    let bytes =
+        |to: Option<CsId>| view.primary().map_or(0, |from| space::copy_bytes(view.chunk, from, to, world));
+    let most_bytes = bytes(None);
+    let fits = |c: &CsView| most_bytes <= c.room_for(claim) || bytes(Some(c.cs)) <= c.room_for(claim);
     // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
     let can_take = |c: &CsView| {
         view.role_of(c.cs).is_none()
             && !is_unfillable(c.cs)
             && !world.fitness(c.cs).pauses_repair()
             && c.room_for(Claim::Repair) > 0
+            && fits(c)
     };
     if view.replicas.len() >= MAX_REPLICAS {
         let candidates: Vec<&CsView> =

@@ -10,6 +10,7 @@ mod rebalancing;
 mod replacement;
 mod rooms;
 mod senders;
+mod sizes;
 mod space;
 
 use super::*;
@@ -20,9 +21,11 @@ use crate::master::servers::registry::Registration;
 use crate::master::servers::{Fitness, Servers, position_keeper};
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, config, queries};
+use crate::state::{SpaceOp, StoredCount};
 use std::net::SocketAddr;
 use wire::cs_api::{Load, Space};
 use wire::mds_api::{FileKind, MdsReply};
+use wire::space::{ChunkCount, CountQuery, Counted};
 use wire::{ClientId, FileId, ROOT, ShardIndex};
 
 const ITERATION: Duration = Duration::from_millis(20);
@@ -52,6 +55,12 @@ pub struct Bench {
     writes: BTreeMap<CsId, u64>,
     /// Bytes of a replica on a server of 100 GB; `None`: half of the space is used whatever it holds.
     pub replica_bytes: Option<u64>,
+    /// The sizes of single chunks, if `replica_bytes` is 0, and of single servers.
+    chunk_bytes: BTreeMap<ChunkId, u64>,
+    total_bytes: BTreeMap<CsId, u64>,
+    /// Whether the servers count the chunks, and what the last counts were made of.
+    are_counted: bool,
+    counted: (Option<u64>, u64, ChunkId, usize),
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
     pub shared_bytes: BTreeMap<CsId, u64>,
     /// How many iterations after each whole second a server reports, if any.
@@ -98,6 +107,10 @@ impl Bench {
             writes_per_s: 0,
             writes: BTreeMap::new(),
             replica_bytes: None,
+            chunk_bytes: BTreeMap::new(),
+            total_bytes: BTreeMap::new(),
+            are_counted: true,
+            counted: Default::default(),
             shared_bytes: BTreeMap::new(),
             report_iterations: BTreeMap::new(),
             copies_to: BTreeMap::new(),
@@ -223,7 +236,9 @@ impl Bench {
     fn servers(&self) -> BTreeMap<CsId, CsView> {
         let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped);
         there
-            .map(|(cs, record)| (cs, CsView { margin_bytes: 5 * GB, ..self.registry.view(cs, record) }))
+            .map(|(cs, record)| {
+                (cs, CsView { margin_bytes: self.total(cs) / 20, ..self.registry.view(cs, record) })
+            })
             .collect()
     }
 
@@ -234,6 +249,33 @@ impl Bench {
             Deviation::of(&set, &view.policy) != Deviation::default()
         };
         self.views().iter().filter(deviates).count()
+    }
+
+    fn total(&self, cs: CsId) -> u64 {
+        self.total_bytes.get(&cs).copied().unwrap_or(100 * GB)
+    }
+
+    /// Stores the counts of all chunks, if any is outdated.
+    fn count(&mut self) {
+        let facts =
+            (self.replica_bytes, self.common_bytes, self.state.chunks().newest(), self.chunk_bytes.len());
+        let Some(usual) = self.replica_bytes.filter(|_| self.are_counted && self.counted != facts) else {
+            return;
+        };
+        self.counted = facts;
+        let extents = |bytes: u64| u16::try_from(bytes / wire::extents::EXTENT_BYTES).unwrap_or(u16::MAX);
+        let count = |chunk: ChunkId| {
+            let original = self.state.chunks().ancestry().original_of(chunk);
+            let bytes = self.chunk_bytes.get(&chunk).copied().unwrap_or(usual);
+            let inherited = original.map_or(0, |_| self.common_bytes);
+            let count = ChunkCount { held: extents(bytes), written: extents(bytes - inherited), released: 0 };
+            (
+                chunk,
+                StoredCount::new(Counted { query: CountQuery { chunk, original, shared: original }, count }),
+            )
+        };
+        let counts = self.state.chunks().ids_after(ChunkId(0)).map(count).collect();
+        self.apply(Command::internal(1, Internal::Space(Box::new(SpaceOp::Counts(counts)))));
     }
 
     fn space(&self, cs: CsId) -> Space {
@@ -249,10 +291,12 @@ impl Bench {
             shared_bytes +=
                 (families.len() - BTreeSet::from_iter(&families).len()) as u64 * self.common_bytes;
         }
-        let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes);
+        let sized = self.chunk_bytes.iter().filter(|(chunk, _)| self.state.chunks().is_on(cs, **chunk));
+        let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes)
+            + sized.map(|(_, bytes)| bytes).sum::<u64>();
         Space {
-            total_bytes: 100 * GB,
-            free_bytes: (100 * GB).saturating_sub(used_bytes),
+            total_bytes: self.total(cs),
+            free_bytes: self.total(cs).saturating_sub(used_bytes),
             shared_bytes,
             chunks,
         }
@@ -288,6 +332,7 @@ impl Bench {
 
     /// Calls `act` with the world of this moment.
     fn with_world<T>(&mut self, act: impl FnOnce(&mut Repair, &World<'_>, placement::Random) -> T) -> T {
+        self.count();
         let servers = self.servers();
         let dropped: Vec<CsId> =
             self.pool.servers().keys().copied().filter(|cs| !servers.contains_key(cs)).collect();

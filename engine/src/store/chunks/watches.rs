@@ -1,0 +1,77 @@
+//! What is written to the extent sources of an offer until the checkpoint that takes their extents. So a source that is
+//! written all the time still shares the extents that those writes leave alone.
+
+use super::Chunk;
+use crate::store::EXTENT_BLOCKS;
+use shards::journal::Position;
+use std::ops::Range;
+use wire::{ChunkId, Sequence};
+
+const EXTENTS: u32 = wire::extents::MAX_EXTENTS as u32;
+
+/// One extent source of one offer.
+pub struct Watch {
+    /// The chunk that has got the offer.
+    taker: ChunkId,
+    source: ChunkId,
+    /// Of the source, when the offer came.
+    pub committed: Sequence,
+    pub written_before: Position,
+    /// A bit for each extent that was in the tail then, or was written since.
+    written: Vec<u64>,
+}
+
+impl Watch {
+    fn note(&mut self, blocks: &Range<u32>) {
+        let extents = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
+        (extents.start..extents.end.min(EXTENTS))
+            .for_each(|nth| self.written[nth as usize / 64] |= 1 << (nth % 64));
+    }
+
+    /// Whether an extent is still as it was at [`Watch::committed`].
+    pub fn is_untouched(&self, nth: u32) -> bool {
+        self.written.get(nth as usize / 64).is_some_and(|word| word >> (nth % 64) & 1 == 0)
+    }
+
+    pub fn begin(taker: ChunkId, source: &Chunk) -> Option<Watch> {
+        let mut watch = Watch {
+            taker,
+            source: source.id,
+            committed: source.info.committed,
+            written_before: source.written_before,
+            written: vec![0; EXTENTS.div_ceil(64) as usize],
+        };
+        source.info.tail.iter().for_each(|write| watch.note(&write.blocks()));
+        (source.born && !source.info.is_torn()).then_some(watch)
+    }
+}
+
+#[derive(Default)]
+pub struct Watches(Vec<Watch>);
+
+impl Watches {
+    pub fn add(&mut self, watches: Vec<Watch>) {
+        self.0.extend(watches);
+    }
+
+    /// These blocks of a chunk change, or it is deleted.
+    #[inline]
+    pub fn note(&mut self, chunk: ChunkId, blocks: &Range<u32>) {
+        if !self.0.is_empty() {
+            self.note_in_all(chunk, blocks);
+        }
+    }
+
+    #[cold]
+    fn note_in_all(&mut self, chunk: ChunkId, blocks: &Range<u32>) {
+        self.0.iter_mut().filter(|watch| watch.source == chunk).for_each(|watch| watch.note(blocks));
+    }
+
+    pub fn get(&self, taker: ChunkId, source: ChunkId) -> Option<&Watch> {
+        self.0.iter().find(|watch| (watch.taker, watch.source) == (taker, source))
+    }
+
+    pub fn end(&mut self, taker: ChunkId) {
+        self.0.retain(|watch| watch.taker != taker);
+    }
+}
