@@ -99,6 +99,8 @@ pub enum LockCall {
     Unlock { file: FileId, which: Unlock, done: Done<()> },
     /// Finds a lock that excludes this one. That of another host has no owner, handle and pid.
     Test { file: FileId, lock: RangeLock, done: Done<Option<RangeLock>> },
+    /// Finds the write lock of a QEMU on this host whose image would be shrunk to this size by another handle.
+    AgainstShrink { file: FileId, handle: Option<u64>, size_bytes: u64, done: Done<Option<RangeLock>> },
 }
 
 impl LockCall {
@@ -106,7 +108,7 @@ impl LockCall {
         match self {
             LockCall::Lock { done, .. } => done(Err(why)),
             LockCall::Unlock { done, .. } => done(Err(why)),
-            LockCall::Test { done, .. } => done(Err(why)),
+            LockCall::Test { done, .. } | LockCall::AgainstShrink { done, .. } => done(Err(why)),
         }
     }
 }
@@ -320,6 +322,13 @@ pub enum Call {
     Unlink {
         parent: FileId,
         name: String,
+        done: Done<()>,
+    },
+    /// The same for a caller that knows which file has the name.
+    UnlinkFile {
+        parent: FileId,
+        name: String,
+        file: FileId,
         done: Done<()>,
     },
     /// A program closes the file: everybody finds it complete from now on. Like `Sync`, except for new files.
@@ -541,7 +550,7 @@ impl std::fmt::Debug for Call {
             Call::Read { .. } => "Read",
             Call::Write { .. } => "Write",
             Call::Append { .. } => "Append",
-            Call::Unlink { .. } => "Unlink",
+            Call::Unlink { .. } | Call::UnlinkFile { .. } => "Unlink",
             Call::Flush { .. } => "Flush",
             Call::Sync { .. } => "Sync",
             Call::SyncNames { .. } => "SyncNames",

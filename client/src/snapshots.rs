@@ -78,10 +78,16 @@ impl Cluster {
         self.mds(ask::Rollback { client: ClientId(0), file, to })
     }
 
-    /// Its files that are open can be read until they are closed.
+    /// The trash keeps the volumes in it, if the cluster's level allows. Its files that are open can be read until they are closed.
     pub fn snapshot_delete(&self, path: &str, name: &str) -> Result<()> {
         let (file, snapshot) = self.owner_and_snapshot(path, name)?;
-        self.mds(ask::DeleteSnapshot { client: ClientId(0), file, id: snapshot.id })
+        let (client, id) = (ClientId(0), snapshot.id);
+        match self.mds(ask::TrashSnapshot { client, file, id }) {
+            Err(error) if error.status() == Some(Status::NotSupported) => {
+                self.mds(ask::DeleteSnapshot { client, file, id })
+            }
+            answer => answer,
+        }
     }
 
     /// For each file in a snapshot, the file that it was taken of; `None` for a file that is in none. Refused for a file of a

@@ -726,6 +726,7 @@ pub enum MdsReply {
 
     Audit(Box<AuditPage>),
     Tokens(Vec<TokenDetails>),
+    NextBases(Vec<NextBase>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

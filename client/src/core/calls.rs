@@ -61,7 +61,10 @@ pub fn route(cx: &mut Context, call: Call) {
                 done,
             );
         }
-        Call::Unlink { parent, name, done } => serve(cx, names::Unlink { parent, name }, done),
+        Call::Unlink { parent, name, done } => serve(cx, names::Unlink { parent, name, file: None }, done),
+        Call::UnlinkFile { parent, name, file, done } => {
+            serve(cx, names::Unlink { parent, name, file: Some(file) }, done)
+        }
         Call::Make { parent, name, kind, mode, uid, gid, target, done } => {
             let new = NewFile { name, mode, uid, gid, exclusive: true, may_wait: false };
             match names::make(parent, &new, kind, target) {
@@ -103,6 +106,10 @@ pub fn route(cx: &mut Context, call: Call) {
         }
         Call::Locks(LockCall::Unlock { file, which, done }) => serve(cx, lock::Unlock { file, which }, done),
         Call::Locks(LockCall::Test { file, lock, done }) => serve(cx, lock::TestLock { file, lock }, done),
+        Call::Locks(LockCall::AgainstShrink { file, handle, size_bytes, done }) => {
+            let shrinks = cx.files.is(file, |f| size_bytes < f.size.bytes());
+            done(Ok(cx.locks.of_other_qemu(file, handle).filter(|_| shrinks)))
+        }
         Call::Interrupt { waits } => {
             flock::interrupt(cx, waits);
             lock::interrupt(cx, waits);
@@ -177,6 +184,7 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         Call::Close { done, .. }
         | Call::Write { done, .. }
         | Call::Unlink { done, .. }
+        | Call::UnlinkFile { done, .. }
         | Call::Flush { done, .. }
         | Call::Sync { done, .. }
         | Call::SyncNames { done, .. }

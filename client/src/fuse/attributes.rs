@@ -6,11 +6,11 @@ use super::device::{Body, Reply, Row};
 use super::filesystem::{Fs, by};
 use super::privileges::{self, Change};
 use super::requests::{Completion, wait};
-use crate::call::{Call, Handle};
+use crate::call::{Call, LockCall};
 use std::time::{SystemTime, UNIX_EPOCH};
 use wire::FileId;
 use wire::ask::{self, Space};
-use wire::mds_api::{AttrChange, FileAttr, FsStat, MdsRequest};
+use wire::mds_api::{AttrChange, FileAttr, FsStat, MdsRequest, RangeLock};
 use wire::usage::UsageRequest;
 
 // Constants of `linux/fuse.h`.
@@ -27,12 +27,14 @@ const SET_KILLS_PRIVILEGES: u32 = 1 << 11;
 
 pub enum Step {
     Attr { epoch: u64, is_resized: bool },
+    LocksAgainstShrink(Box<SetAttr>),
     LinkTarget,
     Space,
 }
 
 pub struct SetAttr {
-    by: Option<Handle>,
+    /// The kernel's handle.
+    handle: Option<u64>,
     change: AttrChange,
     is_unprivileged_cut: bool,
 }
@@ -69,10 +71,10 @@ pub fn set(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
         mtime_ns: has(SET_MTIME).then(|| time(SET_MTIME_NOW, mtime, mtime_rest)),
     };
     let file = reply.node();
-    let by = has(HAS_HANDLE).then(|| by(file, handle));
-    let set = SetAttr { by, change, is_unprivileged_cut: has(SET_SIZE) && has(SET_KILLS_PRIVILEGES) };
+    let handle = has(HAS_HANDLE).then_some(handle);
+    let set = SetAttr { handle, change, is_unprivileged_cut: has(SET_SIZE) && has(SET_KILLS_PRIVILEGES) };
     // Only `truncate` is known to come by a path: `fchmod` and others send no handle either, and are not retried.
-    match has(SET_SIZE) && by.is_none() {
+    match has(SET_SIZE) && handle.is_none() {
         true => check(fs, reply, &[file], Action::Truncate(set)),
         false => set.start(fs, reply),
     }
@@ -90,7 +92,19 @@ pub fn stat_fs(fs: &Fs, reply: Reply, file: FileId) {
 }
 
 impl SetAttr {
+    /// A guest's image is not cut off by another program, as by `>`. QEMU itself uses the handle that has its lock.
     pub fn start(self, fs: &Fs, reply: Reply) {
+        let (file, handle) = (reply.node(), self.handle);
+        match self.change.size_bytes.filter(|_| fs.locks.may_be_locked(file)) {
+            Some(size_bytes) => {
+                let done = wait(fs, reply, Step::LocksAgainstShrink(Box::new(self)));
+                fs.send(Call::Locks(LockCall::AgainstShrink { file, handle, size_bytes, done }))
+            }
+            None => self.drop_privileges(fs, reply),
+        }
+    }
+
+    fn drop_privileges(self, fs: &Fs, reply: Reply) {
         match self.is_unprivileged_cut {
             true => privileges::drop_before(fs, reply, Change::Truncate(self)),
             false => self.send(fs, reply),
@@ -98,15 +112,15 @@ impl SetAttr {
     }
 
     pub fn send(self, fs: &Fs, reply: Reply) {
-        let (file, SetAttr { by, change, .. }) = (reply.node(), self);
+        let (file, SetAttr { handle, change, .. }) = (reply.node(), self);
         if change.size_bytes.is_some() {
             fs.removers.note(reply.head().uid, reply.head().pid, |call| fs.send(call));
         }
         let done =
             wait(fs, reply, Step::Attr { epoch: fs.names.epoch(), is_resized: change.size_bytes.is_some() });
-        fs.send(match by {
+        fs.send(match handle {
             _ if change == AttrChange::default() => Call::GetAttr { file, done },
-            Some(by) => by.asks(Call::SetAttr { file, change, done }),
+            Some(handle) => by(file, handle).asks(Call::SetAttr { file, change, done }),
             None => Call::SetAttr { file, change, done },
         });
     }
@@ -123,6 +137,11 @@ impl Step {
                     }
                 }
                 Err(error) => fs.names.reply_error(reply, &error),
+            },
+            Step::LocksAgainstShrink(set) => match completion.result::<Option<RangeLock>>() {
+                Ok(None) => set.drop_privileges(fs, reply),
+                Ok(Some(_)) => reply.error(libc::EBUSY),
+                Err(error) => reply.fail(&error),
             },
             Step::LinkTarget => match completion.reply::<ask::ReadLink>() {
                 Ok(target) => _ = reply.data(&wire::name::to_bytes(&target)),

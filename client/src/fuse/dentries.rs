@@ -166,6 +166,10 @@ impl Dentries {
         self.nodes.get_mut(&file).into_iter().for_each(|node| node.lacks_acls = None);
     }
 
+    pub fn file_of(&self, key: &Key) -> Option<FileId> {
+        self.by_name.get(key).copied()
+    }
+
     /// Whether the file with this name has other names.
     pub fn is_linked(&self, key: &Key) -> bool {
         self.by_name.get(key).is_some_and(|file| self.nodes[file].is_linked)

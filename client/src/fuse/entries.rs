@@ -74,7 +74,10 @@ impl Change {
                     done: wait(fs, reply, Step::Remove(key)),
                 }
             }
-            Change::Remove { .. } => Call::Unlink { parent, name, done: wait(fs, reply, Step::Remove(key)) },
+            Change::Remove { .. } => match (fs.names.file_of(&key), wait(fs, reply, Step::Remove(key))) {
+                (Some(file), done) => Call::UnlinkFile { parent, name, file, done },
+                (None, done) => Call::Unlink { parent, name, done },
+            },
             Change::Rename { to_parent, to_name, flags } => {
                 let (from_parent, from_name, to) = (parent, name, (to_parent, to_name.as_str().into()));
                 let (no_replace, exchange) =

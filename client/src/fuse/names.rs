@@ -163,6 +163,10 @@ impl Names {
         self.state().dentries.is_set_gid(file)
     }
 
+    pub fn file_of(&self, key: &Key) -> Option<FileId> {
+        self.state().dentries.file_of(key)
+    }
+
     pub fn is_linked(&self, key: &Key) -> bool {
         self.state().dentries.is_linked(key)
     }

@@ -131,8 +131,9 @@ fn snapshots(path: &Path) -> Outcome<Vec<String>> {
     Ok(list.snapshots.into_iter().map(|snapshot| snapshot.name).collect())
 }
 
+/// Only for the driver's temporary snapshots, so nothing is kept.
 fn delete_snapshot(path: &Path, name: &str) -> Outcome {
-    tool::run(pstorage(&["snapshot", "delete", "-y"], path).arg(name)).map(drop)
+    tool::run(pstorage(&["snapshot", "delete", "-y", "--erase"], path).arg(name)).map(drop)
 }
 
 /// Deletes the snapshots that killed calls have left on an item. Those of an administrator keep it from being deleted.

@@ -582,6 +582,9 @@ impl Op {
                 SnapshotRequest::Delete { client, file, id } => {
                     (client, Op::Frozen(Box::new(FrozenOp::Delete { file, id: id.0 })))
                 }
+                SnapshotRequest::Trash { client, file, id } => {
+                    (client, Op::Frozen(Box::new(FrozenOp::Trash { file, id: id.0 })))
+                }
                 _ => return None,
             },
             _ => return None,

@@ -28,7 +28,10 @@ struct Way {
 const RESTORE: &str = "p trash restore $V";
 const REPLACE: &str = "p trash restore $V --replace";
 const SNAPSHOT: &str = "p snapshot create $V s";
+const RESTORE_SNAPSHOT: &str = "p trash restore $V@s && p snapshot rollback -y $V s";
 const TRUNCATION: &str = ": >mnt$V";
+/// It ends within a block of the data, and the same open file is then written to.
+const SHRINK: &str = "dd if=/dev/zero of=mnt$V bs=5000 seek=1 count=1 status=none";
 
 const fn way(prepare: &'static str, destroy: &'static str, undo: &'static str) -> Way {
     Way { prepare, destroy, undo }
@@ -40,6 +43,8 @@ const WAYS: &[Way] = &[
     way("", "rm mnt$V", RESTORE),
     way("echo new >mnt$D/new", "mv mnt$D/new mnt$V", REPLACE),
     way("", TRUNCATION, REPLACE),
+    way("", SHRINK, REPLACE),
+    way("", "truncate -s 1M mnt$V", REPLACE),
     // `/t` has another key.
     way("", "mv mnt$V mnt/t/$(basename $D)", RESTORE),
     way("", "mv mnt$D mnt/t/", "p trash restore $D"),
@@ -58,6 +63,24 @@ const WAYS: &[Way] = &[
     ),
     way("", "p snapshot receive --force $V <stream", REPLACE),
     way("", "rm -r mnt$D", "p trash restore $D"),
+];
+
+/// The data at stake is in the snapshot `s` alone.
+const WAYS_OF_SNAPSHOTS: &[Way] = &[
+    // The command of the Cinder driver and of the Proxmox VE plugin.
+    way(SNAPSHOT, "p snapshot delete -y $V s", RESTORE_SNAPSHOT),
+    way(SNAPSHOT, "p snapshot delete -y -R $D --match '*'", "p trash restore $V@s --replace"),
+    way(
+        SNAPSHOT,
+        "DELETE /snapshot?path=$V&name=s",
+        "p trash restore $V@s --to $D/old && mv mnt$D/old mnt$V",
+    ),
+    way("p snapshot create $D s", "p snapshot delete -y $D s", RESTORE_SNAPSHOT),
+    way(
+        SNAPSHOT,
+        "p volume delete -y $V --with-snapshots && rmdir mnt$D",
+        "p trash restore $D && p trash restore $V@s && p snapshot rollback -y $V s",
+    ),
 ];
 
 const WAYS_OF_LUNS: &[Way] = &[
@@ -115,12 +138,25 @@ impl Site {
         wait_until(&format!("{} is undone", way.destroy), TIMEOUT, || self.begins_with(volume, &data));
     }
 
+    fn delete_snapshot_and_undo(&self, volume: &str, way: &Way) {
+        let (path, data) = (self.c.mnt(&volume[1..]), pattern(2, 400));
+        write_at(&path, 0, &data);
+        self.must(volume, way.prepare);
+        write_at(&path, 0, &pattern(1, 400));
+        self.must(volume, way.destroy);
+        assert!(self.trash().contains(&format!("{volume}@s")), "{}", way.destroy);
+        self.must(volume, way.undo);
+        wait_until(&format!("{} is undone", way.destroy), TIMEOUT, || self.begins_with(volume, &data));
+    }
+
     /// `write` is the guest's, and writes this byte to all of the first block.
-    fn refuses_all(&self, volume: &str, is_on_mount: bool, mut write: impl FnMut(u8)) {
+    fn refuses_all(&self, volume: &str, is_unlocked_on_mount: bool, mut write: impl FnMut(u8)) {
         let mut last = 1;
         write(last);
-        // As POSIX says, programs of one host share a file. The trash keeps what one of them truncates.
-        for way in WAYS.iter().filter(|way| !(is_on_mount && way.destroy == TRUNCATION)) {
+        // As POSIX says, programs of one host share a file, unless QEMU has locked it. The trash keeps what one truncates.
+        let truncates =
+            |way: &Way| [TRUNCATION, SHRINK].contains(&way.destroy) || way.destroy.starts_with("truncate");
+        for way in WAYS.iter().filter(|way| !(is_unlocked_on_mount && truncates(way))) {
             self.must(volume, way.prepare);
             let said = self.run(volume, way.destroy).expect_err(&format!("{volume}: {}", way.destroy));
             let is_for_guest =
@@ -168,7 +204,14 @@ fn each_way_to_destroy_a_volume_is_undone() {
         site.must(&volume, "mkdir mnt$D && p volume create $V 2M");
         site.destroy_and_undo(&volume, way);
     }
+    for (number, way) in WAYS_OF_SNAPSHOTS.iter().enumerate() {
+        let volume = format!("/snapshots{number}/disk");
+        site.must(&volume, "mkdir mnt$D && p volume create $V 2M");
+        site.delete_snapshot_and_undo(&volume, way);
+    }
     let gateway = Gateway::start(&site.c, "gateway");
+    let of_lun = way("i snapshot-create -t $T -n s", "i snapshot-delete -y -t $T -n s", RESTORE_SNAPSHOT);
+    site.delete_snapshot_and_undo(&site.lun(&gateway, "snapshots", free_ports()).1, &of_lun);
     for (number, way) in WAYS_OF_LUNS.iter().enumerate() {
         site.destroy_and_undo(&site.lun(&gateway, &format!("vm{number}"), free_ports()).1, way);
     }
@@ -242,10 +285,14 @@ fn an_image_is_a_volume_once_qemu_has_locked_it() {
     let mut guest = Running(command.spawn().unwrap());
     let (mut input, mut output) =
         (guest.0.stdin.take().unwrap(), BufReader::new(guest.0.stdout.take().unwrap()).lines());
-    site.refuses_all(&volume, true, |byte| {
+    site.refuses_all(&volume, false, |byte| {
         writeln!(input, "write -P {byte} 0 4k").unwrap();
         assert!(output.any(|line| line.unwrap().contains("wrote 4096/4096")));
     });
+    // Others may grow the image, and QEMU itself may shrink it.
+    site.must(&volume, "truncate -s +2M mnt$V");
+    writeln!(input, "truncate 3M\nlength").unwrap();
+    assert!(output.any(|line| line.unwrap().contains("3 MiB")));
     drop(input);
     assert!(guest.0.wait().unwrap().success());
     site.destroy_and_undo(&volume, &WAYS[0]);
@@ -253,6 +300,40 @@ fn an_image_is_a_volume_once_qemu_has_locked_it() {
     let volume = site.plain_image("overwritten");
     let create = format!("{} create -q -f qcow2 mnt$V 1G", qemu.command("qemu-img"));
     site.destroy_and_undo(&volume, &way("", create.leak(), REPLACE));
+
+    let volume = site.plain_image("resized");
+    let resize = format!("{} resize -q -f raw --shrink mnt$V 1M", qemu.command("qemu-img"));
+    site.destroy_and_undo(&volume, &way("", resize.leak(), REPLACE));
+}
+
+#[test]
+fn qemu_img_does_not_copy_a_disk_that_a_front_end_writes_to() {
+    let qemu = match Debian::with(&["qemu-utils"]) {
+        Ok(qemu) => qemu,
+        Err(why) => return skipped(&why),
+    };
+    let site = Site::new("undo-copy");
+    let (daemon, gateway) = (Daemon::start(&site.c, "daemon"), Gateway::start(&site.c, "gateway"));
+    let convert = |source: &str| format!("{} convert -f raw {source} copy", qemu.command("qemu-img"));
+
+    let (attached, socket) = (site.plain_image("attached"), site.c.dir.path("attached.sock"));
+    daemon.ask(&["attach", &attached, "--nbd", &socket]).ok();
+    let mut guest = Nbd::connect(socket.as_ref()).unwrap();
+    guest.write(0, &[1; 4096]);
+    let (served, socket) = (site.plain_image("served"), site.c.dir.path("served.sock"));
+    let _server = nbd::serve(&site.c, &socket, |nbd| nbd.arg(&served));
+    let (_, lun) = site.lun(&gateway, "vm", free_ports());
+    site.must(&lun, &format!("i set -t $T --initiator {INITIATOR} && i start -t $T"));
+
+    for volume in [&attached, &served, &lun] {
+        let said = site.run(volume, &convert("mnt$V")).expect_err(volume);
+        assert!(said.contains("\"write\" lock"), "{volume}: {said}");
+        site.must(volume, &convert("-U mnt$V"));
+        site.must(volume, &format!("{SNAPSHOT} && {}", convert("mnt$V@s")));
+    }
+    drop(guest);
+    daemon.ask(&["detach", &attached]).ok();
+    site.must(&attached, &convert("mnt$V"));
 }
 
 #[test]
@@ -269,7 +350,9 @@ fn other_files_are_not_kept_and_a_volume_can_be_erased() {
     for line in [
         "p volume delete $V --erase",
         "DELETE /volume?path=$V&erase=true",
-        "p set-attr $D trash=off && p volume delete $V",
+        "p snapshot create $V s && p snapshot delete $V s --erase && p volume delete $V --erase",
+        "p snapshot create $V s && p volume delete $V --with-snapshots --erase",
+        "p set-attr $D trash=off && p snapshot create $V s && p volume delete $V --with-snapshots",
     ] {
         site.must("/vm/disk", "p volume create $V 2M --parents");
         wait_until("the mount shows it", TIMEOUT, || {

@@ -10,7 +10,8 @@ use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
 use wire::ask;
 use wire::mds_api::{
-    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, Restored, SnapshotId, TrashEntry, TrashTotals, lies_below,
+    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, Restored, SNAPSHOT_SEPARATOR, SnapshotId, SnapshotInfo,
+    TrashEntry, TrashTotals, lies_below, shown_in_trash,
 };
 use wire::{FileId, ROOT};
 
@@ -31,7 +32,8 @@ pub enum Action {
         #[arg(long, value_name = "DURATION", value_parser = retention::flag("--since", AGES_S))]
         since: Option<u64>,
     },
-    /// Brings back a file, or a directory with all that was removed from it. Replaces nothing without --replace.
+    /// Brings back a file, a directory with all that was removed from it, or a volume's snapshot as PATH@NAME. Replaces nothing
+    /// without --replace.
     ///
     /// Example: pstorage -c pcs1 trash restore /vm/web1.raw
     Restore {
@@ -86,7 +88,7 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
     let mut link = context.link()?;
     match action {
         Action::List { path, since, .. } => {
-            let top = plain(&path.unwrap_or_default())?;
+            let top = in_trash(&mut link, &path.unwrap_or_default())?;
             let from_ms = since.map_or(0, ago_ms);
             let mut entries = entries_around(&mut link, &top)?;
             entries.retain(|entry| lies_below(&entry.path, &top) && entry.removed_ms >= from_ms);
@@ -98,14 +100,25 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
             )
         }
         Action::Restore { path, replace: true, id, since, .. } => {
-            replace(context, &mut link, &plain(&path)?, id.map(FileId), since.map_or(0, ago_ms))
+            let path = in_trash(&mut link, &path)?;
+            replace(context, &mut link, &path, id.map(FileId), since.map_or(0, ago_ms))
         }
         Action::Restore { path, to, id, since, .. } => {
             let to = to.as_deref().map(plain).transpose()?;
-            restore(context, &mut link, &plain(&path)?, to, id.map(FileId), since.map_or(0, ago_ms))
+            let (path, id, from_ms) = (in_trash(&mut link, &path)?, id.map(FileId), since.map_or(0, ago_ms));
+            match path.rsplit_once(SNAPSHOT_SEPARATOR) {
+                Some((volume, name)) if to.is_none() => {
+                    let entries = entries_around(&mut link, &path)?;
+                    let entry =
+                        version(&entries, &path, id, from_ms).ok_or_else(|| no_such_version(&path, id))?;
+                    restore_snapshot(context, &mut link, entry, volume, name)
+                }
+                _ => restore(context, &mut link, &path, to, id, from_ms),
+            }
         }
         Action::Empty { path, older_than, yes, .. } => {
-            empty(context, &mut link, &plain(&path.unwrap_or_default())?, older_than, yes)
+            let top = in_trash(&mut link, &path.unwrap_or_default())?;
+            empty(context, &mut link, &top, older_than, yes)
         }
     }
 }
@@ -134,8 +147,17 @@ fn plain(path: &str) -> Outcome<String> {
     }
 }
 
+/// A typed path as the entries have it. `VOLUME@NAME` means a deleted snapshot if the trash has one of that name.
+fn in_trash(link: &mut MdsLink, typed: &str) -> Outcome<String> {
+    let path = plain(typed)?;
+    let Some((volume, name)) = path.rsplit_once('@') else { return Ok(path) };
+    let of_snapshot = format!("{volume}{SNAPSHOT_SEPARATOR}{name}");
+    let is_snapshot = entries_around(link, &of_snapshot)?.iter().any(|entry| entry.path == of_snapshot);
+    Ok(if is_snapshot { of_snapshot } else { path })
+}
+
 fn shown(path: &str) -> String {
-    if path.is_empty() { "/".into() } else { path.into() }
+    if path.is_empty() { "/".into() } else { shown_in_trash(path) }
 }
 
 /// The entries below a path and on the way to it, by their paths, and the oldest of one path first.
@@ -159,13 +181,14 @@ fn totals_of(entries: &[TrashEntry]) -> TrashTotals {
 
 fn facts(entry: &TrashEntry) -> Value {
     let kind = match entry.kind {
+        FileKind::File if entry.snapshot().is_some() => "snapshot",
         FileKind::File => "file",
         FileKind::Directory => "directory",
         FileKind::Symlink => "symlink",
         FileKind::Special(_) => "special",
     };
     json!({
-        "id": entry.file.0, "path": entry.path, "kind": kind, "size_bytes": entry.size_bytes,
+        "id": entry.file.0, "path": shown_in_trash(&entry.path), "kind": kind, "size_bytes": entry.size_bytes,
         "used_bytes": entry.used_bytes, "removed_ms": entry.removed_ms, "expires_ms": entry.expires_ms,
     })
 }
@@ -244,31 +267,53 @@ fn replace(context: &Context, link: &mut MdsLink, path: &str, id: Option<FileId>
     if entry.kind != FileKind::File {
         return Err(format!("{}: only a regular file can replace another", shown(path)));
     }
+    let path = entry.snapshot().map_or(path, |(volume, _)| volume);
     let file = resolve_file(link, path)?.file;
-    let name = format!("trash-{}", entry.file);
-    // The id lets a repeated command go on with the snapshot of an interrupted one.
-    let snapshot_id = SnapshotId((u128::from(file.0) << 64 | u128::from(entry.file.0)).to_be_bytes());
-    let snapshot = match snapshots::list(link, file)?.into_iter().find(|snapshot| snapshot.id == snapshot_id)
-    {
-        Some(snapshot) => snapshot,
-        None => link.ask(ask::CreateSnapshot {
-            file,
-            source: entry.file,
-            name,
-            id: snapshot_id,
-            created_ms: None,
-        })?,
-    };
+    let snapshot = snapshot_of(link, entry, file, format!("trash-{}", entry.file))?;
     let rolled_back = snapshots::rollback(link, file, &snapshot.name);
-    let deleted = snapshots::delete_listed(link, file, &snapshot);
+    let deleted = snapshots::delete_listed(link, file, &snapshot, true);
     rolled_back.and(deleted).map_err(|error| format!("{path}: {error}"))?;
-    match link.ask(ask::PurgeTrash { files: vec![entry.file] }) {
-        // The replaced contents may have displaced the entry, and then a tenant no longer sees it.
-        Err(error) if error.status().is_none() => return Err(error.into()),
-        _ => {}
-    }
-    let text = format!("{path} has the contents that it had until {}.", tables::iso_time(entry.removed_ms));
+    purge_restored(link, entry)?;
+    let text = match entry.snapshot() {
+        Some((_, name)) => format!("{path} has the contents of its deleted snapshot '{name}'."),
+        None => format!("{path} has the contents that it had until {}.", tables::iso_time(entry.removed_ms)),
+    };
     context.tell(json!({ "path": path, "restored": 1, "skipped": [] }), &text)
+}
+
+/// Makes the contents of an entry a snapshot of a file.
+fn snapshot_of(link: &mut MdsLink, entry: &TrashEntry, file: FileId, name: String) -> Outcome<SnapshotInfo> {
+    // The id lets a repeated command go on with the snapshot of an interrupted one.
+    let id = SnapshotId((u128::from(file.0) << 64 | u128::from(entry.file.0)).to_be_bytes());
+    match snapshots::list(link, file)?.into_iter().find(|snapshot| snapshot.id == id) {
+        Some(snapshot) => Ok(snapshot),
+        None => Ok(link.ask(ask::CreateSnapshot { file, source: entry.file, name, id, created_ms: None })?),
+    }
+}
+
+fn purge_restored(link: &mut MdsLink, entry: &TrashEntry) -> Outcome {
+    match link.ask(ask::PurgeTrash { files: vec![entry.file] }) {
+        // Newer entries may have displaced it, and then a tenant no longer sees it.
+        Err(error) if error.status().is_none() => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+fn restore_snapshot(
+    context: &Context,
+    link: &mut MdsLink,
+    entry: &TrashEntry,
+    volume: &str,
+    name: &str,
+) -> Outcome {
+    let path = shown(&entry.path);
+    let file = resolve_file(link, volume)
+        .map_err(|error| format!("{error}: restore the volume first, or make {path} a file with --to"))?
+        .file;
+    snapshot_of(link, entry, file, name.into())
+        .map_err(|why| format!("{path}: {why}. --to restores it as a file instead"))?;
+    purge_restored(link, entry)?;
+    context.tell(json!({ "path": path, "restored": 1, "skipped": [] }), &format!("Restored snapshot {path}."))
 }
 
 fn restore(
@@ -279,7 +324,9 @@ fn restore(
     id: Option<FileId>,
     from_ms: u64,
 ) -> Outcome {
-    let entries = entries_around(link, path)?;
+    let mut entries = entries_around(link, path)?;
+    // A deleted snapshot comes back only by its own name.
+    entries.retain(|entry| entry.snapshot().is_none() || entry.path == path);
     let mut plan = Plan::new(link, &entries, from_ms);
     let chosen = version(&entries, path, id, from_ms);
     // What is missing in directories that exist comes first: it was removed after any earlier directory of their paths.

@@ -268,6 +268,7 @@ requests! {
     ReplaceChunk { salvaged: Salvaged } = (SalvageRequest::Replace(salvaged));
     ListAncestors { chunk: ChunkId } = SalvageRequest::Ancestors
         => Vec<(Ancestor, Option<PlacedBase>)> { Plain(R::Ancestors(all)) => all };
+    ListNextBases { chunk: ChunkId } = SalvageRequest::NextBases => Vec<NextBase> { Plain(R::NextBases(all)) => all };
     ListMarks { top: FileId, after: FileId } = MarkRequest::List => Vec<MarkedFile> { Plain(R::Marks(files)) => files };
     AcceptMarks { files: Vec<FileId> } = MarkRequest::Accept;
     SetSalvaged { file: FileId } = MarkRequest::SetSalvaged;
@@ -282,6 +283,7 @@ requests! {
         => SnapshotPage { Snapshot(SnapshotReply::Page(page)) => *page };
     Rollback { client: ClientId, file: FileId, to: FileId } = SnapshotRequest::Rollback;
     DeleteSnapshot { client: ClientId, file: FileId, id: SnapshotId } = SnapshotRequest::Delete;
+    TrashSnapshot { client: ClientId, file: FileId, id: SnapshotId } = SnapshotRequest::Trash;
     SnapshotOrigins { files: Vec<FileId> } = SnapshotRequest::Origins
         => Vec<Option<FileId>> { Snapshot(SnapshotReply::Origins(origins)) => origins };
     UnsharedChunks { root: FileId, from: (FileId, u32) } = SnapshotRequest::Unshared

@@ -8,6 +8,7 @@ use crate::Kind;
 use crate::archive::{ArchiveCommand, ArchiveReply};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::mds_api::{ClientNote, MdsReply, MdsRequest, MirrorRequest, RightsChange, RightsRequest};
+use crate::mds_api::{SalvageRequest, SnapshotRequest};
 
 impl Kind {
     /// The oldest protocol version that has this kind of message. Frames carry it, not their sender's newest version.
@@ -57,12 +58,15 @@ macro_rules! message_levels {
 message_levels! {
     MdsRequest {
         Self::Mirror(request) if matches!(**request, MirrorRequest::Keep { .. } | MirrorRequest::SetConflict { .. }) => L10,
+        Self::Snapshot(request) if matches!(**request, SnapshotRequest::Trash { .. }) => L10,
+        Self::Salvage(request) if matches!(**request, SalvageRequest::NextBases { .. }) => L10,
         Self::Rights(request) if matches!(
             **request,
             RightsRequest::Tokens | RightsRequest::Change(RightsChange::IssueToken { .. } | RightsChange::FinishJoin { .. })
         ) => L10,
     }
     MdsReply {
+        Self::NextBases(_) => L10,
         Self::Tokens(_) => L10,
     }
     ClientNote {}

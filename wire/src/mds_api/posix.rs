@@ -14,6 +14,8 @@ pub mod mode_bits {
     pub const IMMUTABLE: u32 = 1 << 28;
     /// In attributes: the file has a [key record](crate::encryption).
     pub const ENCRYPTED: u32 = 1 << 27;
+    /// In the answer to a truncation: the trash has kept the former contents, and shares the chunks that are left.
+    pub const KEPT_IN_TRASH: u32 = 1 << 26;
     /// What is stored of a mode.
     pub const STORED: u32 = 0xffff;
     const UMASK_SHIFT: u32 = 16;

@@ -17,10 +17,16 @@ pub enum SalvageRequest {
     /// Answered by Done.
     Replace(Salvaged),
     /// The ancestors of a fork that have a replica up, the nearest first. Answered by Ancestors.
-    ///
-    /// If the chunk or an ancestor is being rebased, a further entry without replicas has its new base. That entry lacks a
-    /// `last_sequence` if the base may stand in for the chunk, as with [`UnreadableChunk::is_base_own`].
     Ancestors { chunk: ChunkId },
+    /// The bases that the chunk and its ancestors are being rebased to. Answered by NextBases.
+    NextBases { chunk: ChunkId },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct NextBase {
+    pub base: PlacedBase,
+    /// As [`UnreadableChunk::is_base_own`].
+    pub is_own: bool,
 }
 
 /// What takes the place of a chunk in all its files.

@@ -35,7 +35,7 @@ pub enum SnapshotRequest {
     List { file: FileId },
     /// Gives `file` the contents of `to`, which is any file or directory in any snapshot. Answered by Done.
     Rollback { client: ClientId, file: FileId, to: FileId },
-    /// Answered by Done.
+    /// Deletes it for good. Answered by Done.
     Delete { client: ClientId, file: FileId, id: SnapshotId },
     /// Answered by Origins.
     Origins { files: Vec<FileId> },
@@ -45,13 +45,17 @@ pub enum SnapshotRequest {
     Lineage { file: FileId, first: u32 },
     /// The snapshots of `top` and of all that lies below it. Answered by Page.
     ListBelow { top: FileId, after: SnapshotPosition },
+    /// Like `Delete`, but the trash keeps the volumes in it.
+    Trash { client: ClientId, file: FileId, id: SnapshotId },
 }
 
 impl SnapshotRequest {
     /// The session in which it is carried out exactly once.
     pub fn client_mut(&mut self) -> Option<&mut ClientId> {
         match self {
-            SnapshotRequest::Rollback { client, .. } | SnapshotRequest::Delete { client, .. } => Some(client),
+            SnapshotRequest::Rollback { client, .. }
+            | SnapshotRequest::Delete { client, .. }
+            | SnapshotRequest::Trash { client, .. } => Some(client),
             _ => None,
         }
     }

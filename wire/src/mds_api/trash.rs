@@ -8,6 +8,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const MAX_TRASH_BATCH: usize = 1000;
 /// Begins the path of an entry whose directory is neither in the cluster nor in the trash.
 pub const LOST_DIRECTORY: &str = "/?";
+/// Stands between the names of a volume and of its deleted snapshot in the path of an entry. No file has such a path, and it
+/// lies below that of the volume.
+pub const SNAPSHOT_SEPARATOR: &str = "//";
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum TrashRequest {
@@ -58,6 +61,18 @@ pub struct TrashEntry {
     pub used_bytes: u64,
     pub removed_ms: u64,
     pub expires_ms: u64,
+}
+
+impl TrashEntry {
+    /// If it is a volume from a deleted snapshot: the volume's path, and the snapshot's name.
+    pub fn snapshot(&self) -> Option<(&str, &str)> {
+        self.path.rsplit_once(SNAPSHOT_SEPARATOR)
+    }
+}
+
+/// The path or name of an entry as users write it.
+pub fn shown_in_trash(path: &str) -> String {
+    path.replace(SNAPSHOT_SEPARATOR, "@")
 }
 
 /// Whether `path` is `top` or lies below it.

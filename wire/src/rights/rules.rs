@@ -169,7 +169,7 @@ impl MdsRequest {
                 SnapshotRequest::Origins { files } => Permission { files: files.iter_mut().collect(), ..Permission::of(CLIENT) },
                 SnapshotRequest::Create { file, source, .. } => Permission::writes(file).and(source),
                 SnapshotRequest::Rollback { client, file, to } => Permission::writes(file).and(to).by(client),
-                SnapshotRequest::Delete { client, file, .. } => Permission::writes(file).by(client),
+                SnapshotRequest::Delete { client, file, .. } | SnapshotRequest::Trash { client, file, .. } => Permission::writes(file).by(client),
             },
             R::Trash(request) => match &mut **request {
                 TrashRequest::Totals => Permission::of(STATUS),

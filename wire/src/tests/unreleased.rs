@@ -25,7 +25,27 @@ fn log_hashes() -> Vec<Sample> {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), tokens(), super::mirrors::guard_samples()].concat()
+    [log_hashes(), tokens(), undoing(), super::mirrors::guard_samples()].concat()
+}
+
+filled_structs! {
+    NextBase { base, is_own }
+}
+
+fn undoing() -> Vec<Sample> {
+    let filler = &mut Filler::default();
+    let trash = fill!(filler, SnapshotRequest::Trash { client, file, id });
+    let next_bases = fill!(filler, SalvageRequest::NextBases { chunk });
+    let lists: Vec<Vec<Sample>> = vec![
+        variants!(SnapshotRequest: Trash { client, file, id }),
+        variants!(SalvageRequest: NextBases { chunk }),
+        variants!(MdsReply: NextBases(_)),
+        vec![
+            sample("MdsRequest::Snapshot Trash", MdsRequest::Snapshot(Box::new(trash))),
+            sample("MdsRequest::Salvage NextBases", MdsRequest::Salvage(Box::new(next_bases))),
+        ],
+    ];
+    lists.concat()
 }
 
 fn tokens() -> Vec<Sample> {

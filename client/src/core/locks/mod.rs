@@ -277,6 +277,13 @@ impl Locks {
         self.files.get(&file)?.held.against(lock).next().copied()
     }
 
+    /// The write lock of a QEMU here, unless this handle has one too.
+    pub fn of_other_qemu(&self, file: FileId, handle: Option<u64>) -> Option<RangeLock> {
+        let mut of_qemus = self.files.get(&file)?.held.0.iter().filter(|lock| lock.is_qemus_write_lock());
+        let has_own = of_qemus.clone().any(|lock| Some(lock.handle) == handle);
+        of_qemus.next().copied().filter(|_| !has_own)
+    }
+
     /// Whether a program here has a write lock in the file, or is getting one.
     pub fn has_write_lock(&self, file: FileId) -> bool {
         self.files.get(&file).is_some_and(|locks| {

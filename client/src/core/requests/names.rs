@@ -356,6 +356,7 @@ impl Kind for Link {
 pub struct Unlink {
     pub parent: FileId,
     pub name: String,
+    pub file: Option<FileId>,
 }
 
 impl Kind for Unlink {
@@ -363,7 +364,9 @@ impl Kind for Unlink {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let (parent, name, time) = (self.parent, std::mem::take(&mut self.name), (cx.io.now(), cx.wall_ns()));
-        if cx.is_sure() && cx.delegations.unlink(cx.names, parent, &name, time) {
+        // Only the MDS knows whether a file that is being written is a volume, whose removal it refuses.
+        let is_written = self.file.is_some_and(|file| cx.files.is(file, |f| f.users.has_write_handles()));
+        if cx.is_sure() && !is_written && cx.delegations.unlink(cx.names, parent, &name, time) {
             delegate::enter_soon(cx, parent);
             return done(());
         }

@@ -11,7 +11,7 @@ use shards::Timestamp;
 use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::ask;
-use wire::mds_api::{AttrChange, FileAttr, LeaseMode, MdsRequest};
+use wire::mds_api::{AttrChange, FileAttr, LeaseMode, MdsRequest, mode_bits};
 use wire::{FileId, LeaseId};
 
 /// Sets the size, and other attributes with it. It opens the file for this.
@@ -223,8 +223,11 @@ impl SetSize {
     fn answered(&self, cx: &mut Context, task: &Task, reply: Result<FileAttr>) -> Step<SizeWait> {
         let f = &mut cx.files[self.file];
         let why = match reply {
-            Ok(attr) => {
-                f.forget_maps_behind(self.size());
+            Ok(mut attr) => {
+                // A write to a chunk that the trash shares has to fork it first.
+                let is_shared = attr.mode & mode_bits::KEPT_IN_TRASH != 0;
+                attr.mode &= !mode_bits::KEPT_IN_TRASH;
+                f.forget_maps_behind(if is_shared { 0 } else { self.size() });
                 f.size.set(self.size(), attr.mtime_ns);
                 f.size.set_tail_clean(true);
                 f.refresh_attr(attr);
@@ -242,7 +245,7 @@ impl SetSize {
         if f.lease().is_lost() {
             f.size.discard_uncommitted(); // The next lease would bring the old size back.
         }
-        f.forget_maps_behind(self.size());
+        f.forget_maps(0); // The MDS may have done it, and then the trash may share the chunks.
         Err(why)
     }
 }

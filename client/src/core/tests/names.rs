@@ -89,6 +89,14 @@ fn who_looks_up_a_name_that_was_just_removed_here_does_not_wait() {
 }
 
 #[test]
+fn the_mds_decides_on_the_removal_of_a_file_that_is_being_written() {
+    let mut rig = with_delegated(|_| ());
+    let file = make_there(&mut rig).attr.file;
+    let removal = rig.call(|done| Call::UnlinkFile { parent: DIRECTORY, name: "a".into(), file, done });
+    assert_eq!(removal.succeeded(), None);
+}
+
+#[test]
 fn the_path_of_a_delegated_directory_is_checked_once() {
     let above = FileId(3);
     let dentry = |(parent, name, file): (FileId, &str, FileId)| Dentry { parent, name: name.into(), file };

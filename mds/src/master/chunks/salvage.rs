@@ -16,10 +16,10 @@ use std::collections::BTreeSet;
 use wire::coding::PlacedBase;
 use wire::cs_api::{ChunkReport, CsCommand};
 use wire::mds_api::{
-    Ancestor, ClientNote, Freshness, LeaseMode, MdsReply, SalvageRequest, SalvageSource, Salvaged,
+    Ancestor, ClientNote, Freshness, LeaseMode, MdsReply, NextBase, SalvageRequest, SalvageSource, Salvaged,
     UnreadableChunk, UnreadablePage,
 };
-use wire::{ChunkId, CsId, FileId, Role, Sequence, Status};
+use wire::{ChunkId, CsId, FileId, Role, Status};
 
 /// Chunks that one request looks at: takes some ms.
 const SCAN_PER_PAGE: usize = 20_000;
@@ -74,33 +74,27 @@ pub fn answer(
             }
         }
         SalvageRequest::Ancestors { chunk } => {
-            let mut all = Vec::from_iter(next_base(chunk, chunk, servers));
-            for ancestor in ancestors::reachable(queries::ancestors(state, chunk), servers.registry) {
+            let with_base = |ancestor: Ancestor| {
                 let base = state.chunks().coded().base_of(ancestor.chunk);
-                all.extend(next_base(ancestor.chunk, chunk, servers));
-                all.push((ancestor, base.and_then(|(id, _)| reachable_base(id, servers))));
-            }
-            return Ok(MdsReply::Ancestors(all));
+                (ancestor, base.and_then(|(id, _)| reachable_base(id, servers)))
+            };
+            let reachable = ancestors::reachable(queries::ancestors(state, chunk), servers.registry);
+            return Ok(MdsReply::Ancestors(reachable.into_iter().map(with_base).collect()));
+        }
+        SalvageRequest::NextBases { chunk } => {
+            let next_base = |rebased: ChunkId| {
+                let id = state.chunks().coded().next_base(rebased)?;
+                let is_own = rebased == chunk && queries::is_base_own(state, chunk, id);
+                Some(NextBase { base: reachable_base(id, servers)?, is_own })
+            };
+            let ancestors = queries::ancestors(state, chunk).map(|ancestor| ancestor.chunk);
+            return Ok(MdsReply::NextBases(
+                std::iter::once(chunk).chain(ancestors).filter_map(next_base).collect(),
+            ));
         }
         SalvageRequest::Replace(_) => unreachable!("it is no query"),
     }
     Ok(MdsReply::Unreadable(Box::new(page)))
-}
-
-/// The base that `rebased` is being rebased to, as [`SalvageRequest::Ancestors`] tells it for the chunk `asked`.
-fn next_base(
-    rebased: ChunkId,
-    asked: ChunkId,
-    servers: Servers<'_>,
-) -> Option<(Ancestor, Option<PlacedBase>)> {
-    let state = servers.state;
-    let base = state.chunks().coded().next_base(rebased)?;
-    let is_own = rebased == asked && queries::is_base_own(state, asked, base);
-    let (epoch, last_sequence) = (state.chunk(rebased)?.epoch, (!is_own).then_some(Sequence(0)));
-    Some((
-        Ancestor { chunk: rebased, epoch, last_sequence, replicas: Vec::new() },
-        reachable_base(base, servers),
-    ))
 }
 
 fn check_ready(servers: Servers<'_>) -> Result<(), Refusal> {

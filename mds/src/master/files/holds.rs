@@ -13,7 +13,11 @@ pub fn holders<'a>(root: FileId, sessions: &'a Sessions, state: &'a State) -> im
 
 /// Refuses to delete a snapshot that another session holds.
 pub fn check(request: &SnapshotRequest, sessions: &Sessions, state: &State) -> Result<(), Refusal> {
-    let &SnapshotRequest::Delete { client, file, id } = request else { return Ok(()) };
+    let (&SnapshotRequest::Delete { client, file, id } | &SnapshotRequest::Trash { client, file, id }) =
+        request
+    else {
+        return Ok(());
+    };
     let Some(taken) = state.snapshots().of(file).iter().find(|taken| taken.id == id.0) else { return Ok(()) };
     let Some(holder) = holders(taken.root, sessions, state).find(|holder| *holder != client) else {
         return Ok(());

@@ -3,6 +3,7 @@
 
 use super::freezes::propose;
 use super::holds::holders;
+use super::trash::entry_yields;
 use crate::master::clients::sessions::Sessions;
 use crate::server::Context;
 use crate::state::queries::{self, KeptKey, KeptSnapshot};
@@ -87,28 +88,28 @@ impl SpaceSearch {
         self.next.is_some()
     }
 
-    /// Deletes the first such snapshot of a few owners, and returns a replica that they held. `full_server_of` says where a
-    /// chunk's space is needed.
-    pub fn step(
+    /// The first such snapshot of a few owners, and a replica that they hold. `full_server_of` says where a chunk's space is
+    /// needed.
+    pub fn step<'a>(
         &mut self,
         mut full_server_of: impl FnMut(&ChunkView) -> Option<CsId>,
         sessions: &Sessions,
-        cx: &mut Context<'_>,
-    ) -> Option<(CsId, ChunkId)> {
-        let state = cx.state;
+        state: &'a State,
+    ) -> (Vec<KeptSnapshot<'a>>, Option<(CsId, ChunkId)>) {
         let (first, first_file, first_index) = self.next.take().unwrap_or_default();
-        let (mut owners, mut checks, mut freed) = (Vec::new(), 0, None);
+        let (mut found, mut checks, mut freed) = (Vec::<KeptSnapshot>::new(), 0, None);
         'search: for kept in queries::kept_snapshots(state, first) {
             checks += 1;
             let is_resumed = kept.key() == first;
-            let is_candidate = !owners.contains(&kept.owner) && is_free(&kept, sessions, state);
+            let is_candidate =
+                found.iter().all(|other| other.owner != kept.owner) && is_free(&kept, sessions, state);
             let start = if is_resumed { first_file } else { kept.taken.root };
             'files: for file in (start.0..=kept.taken.last.0).map(FileId) {
                 let mut index = if is_resumed && file == first_file { first_index } else { 0 };
                 let is_own = is_candidate && state.snapshots().is_frozen(file);
                 let mut chunks = is_own.then(|| state.chunks_of(file, index)).into_iter().flatten();
                 loop {
-                    if checks >= CHECKS_PER_STEP || owners.len() == DELETED_AT_ONCE {
+                    if checks >= CHECKS_PER_STEP || found.len() == DELETED_AT_ONCE {
                         // After a deletion the search begins anew, with the oldest.
                         self.next = freed.is_none().then_some((kept.key(), file, index));
                         break 'search;
@@ -121,20 +122,19 @@ impl SpaceSearch {
                     index = view.index + 1;
                     let is_expendable = |file| {
                         checks += 1;
-                        state.namespace().trash().contains(file) || queries::is_in_kept_snapshot(state, file)
+                        entry_yields(state, file) || queries::is_in_kept_snapshot(state, file)
                     };
                     if let Some(cs) = full_server_of(&view)
                         && state.chunks().each_file_of(view.chunk).all(is_expendable)
                     {
-                        delete_early(&kept, "The cluster", cx);
-                        owners.push(kept.owner);
+                        found.push(kept);
                         freed = Some((cs, view.chunk));
                         break 'files;
                     }
                 }
             }
         }
-        freed
+        (found, freed)
     }
 }
 
@@ -151,7 +151,7 @@ fn delete(kept: &KeptSnapshot, cx: &mut Context<'_>) -> Option<u64> {
     propose(FrozenOp::Delete { file: kept.owner, id: kept.taken.id }, cx)
 }
 
-fn delete_early(kept: &KeptSnapshot, what: &str, cx: &mut Context<'_>) -> Option<u64> {
+pub(super) fn delete_early(kept: &KeptSnapshot, what: &str, cx: &mut Context<'_>) -> Option<u64> {
     let (name, path) = (&kept.taken.name, cx.state.path_of(kept.owner));
     cx.log_event(
         "MDS",

@@ -54,3 +54,26 @@ pub fn answer(request: &PropertyRequest, state: &State) -> MdsReply {
     let (PropertyRequest::Get { file } | PropertyRequest::Set { file, .. }) = request;
     queries::properties_of(state, *file).map_or_else(MdsReply::from, MdsReply::Properties)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::master::servers::registry::CsRegistry;
+    use crate::state::{Command, Internal};
+    use shards::Timestamp;
+    use wire::FeatureLevel;
+
+    #[test]
+    fn the_automatic_trash_is_refused_at_a_level_where_it_would_mean_off() {
+        for (level, refusal) in [(FeatureLevel::L9, Some(Status::NotSupported)), (FeatureLevel::L10, None)] {
+            let (mut state, now) = (State::new(), Timestamp(0));
+            state.apply(1, &Command::internal(1, Internal::RaiseLevel { level: level.0, id: [2; 16] }));
+            let registry = CsRegistry::new(now);
+            let servers =
+                Servers { state: &state, registry: &registry, now, offline_after: Default::default() };
+            let (name, value) = (property::TRASH.into(), Some(property::AUTO.into()));
+            let mut request = PropertyRequest::Set { file: wire::ROOT, name, value, recursive: false };
+            assert_eq!(check(&mut request, servers).err().map(|why| why.status), refusal);
+        }
+    }
+}

@@ -126,7 +126,7 @@ fn check_snapshot(request: &SnapshotRequest, state: &State) -> Result<(), Refusa
             .and_then(|text| rules(text).ok())
     };
     match *request {
-        SnapshotRequest::Delete { file, id, .. } => {
+        SnapshotRequest::Delete { file, id, .. } | SnapshotRequest::Trash { file, id, .. } => {
             let scheduled =
                 state.snapshots().of(file).iter().find(|taken| taken.id == id.0 && taken.every_s != 0);
             match scheduled.filter(|taken| {

@@ -1,11 +1,12 @@
 //! Expiry of the trash. No wrong clock shortens the time for which an entry is kept (`server/clocks.rs`). Only a lack of
 //! space does: the trash is the lowest of the claims on it.
 
-use super::kept_snapshots::SpaceSearch;
+use super::kept_snapshots::{SpaceSearch, delete_early};
 use crate::master::chunks::placement::{Availability, Claim, CsView, Pool, domain_of};
 use crate::master::chunks::repair::Repair;
 use crate::master::clients::sessions::Sessions;
 use crate::server::{Context, MAX_SKEW_MS, Waiter};
+use crate::state::queries::KeptSnapshot;
 use crate::state::{ChunkView, Command, Op, State, TrashOp, config, queries};
 use shards::mutant::{Mutant, on};
 use shards::{Timestamp, plural};
@@ -24,36 +25,63 @@ const PARTS_PER_STEP: u64 = 200;
 
 /// Deletes some of the entries whose time is over. An open recovery may still need them.
 pub fn expire(cx: &mut Context<'_>) {
-    let (trash, early_ms) =
-        (cx.state.namespace().trash(), if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 });
+    let early_ms = if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 };
+    let is_over = |removed_ms, expires_ms: u64| cx.is_over(removed_ms, expires_ms.saturating_sub(early_ms));
+    let files = expired(cx.state, cx.earliest_ms() + early_ms, is_over);
+    if !files.is_empty() && cx.state.recovery().is_none() {
+        purge(files, cx);
+    }
+}
+
+/// The next entries to delete, of those that are due at this time. `is_over` judges the times of a removal and an expiry.
+pub fn expired(state: &State, now_ms: u64, is_over: impl Fn(u64, u64) -> bool) -> Vec<FileId> {
+    let trash = state.namespace().trash();
     let (mut files, mut bytes) = (Vec::new(), 0u64);
-    for (file, removed_ms, expires_ms) in trash.due_at(cx.earliest_ms() + early_ms).take(CHECKS_PER_STEP) {
+    for (file, removed_ms, expires_ms) in trash.due_at(now_ms).take(CHECKS_PER_STEP) {
         if files.len() == MAX_TRASH_BATCH || bytes >= EXPIRED_BYTES {
             break;
         }
         // A directory stays as long as its entries, which an outage may have delayed more.
-        if !trash.has_entries_from(file) && cx.is_over(removed_ms, expires_ms.saturating_sub(early_ms)) {
+        if !trash.has_entries_from(file) && is_over(removed_ms, expires_ms) {
             bytes = bytes.saturating_add(trash.used_bytes_of(file));
             files.push(file);
         }
     }
-    if !files.is_empty() && cx.state.recovery().is_none() {
-        propose(TrashOp::Purge(files), cx);
-    }
+    files
 }
 
-pub(super) fn propose(op: TrashOp, cx: &mut Context<'_>) {
-    let op = Op::Trash(Box::new(op));
+/// Deletes entries before their time, and tells why in the event log.
+pub(super) fn purge_early(files: Vec<FileId>, why: &str, severity: Severity, cx: &mut Context<'_>) {
+    let path = files.first().and_then(|first| queries::path_in_trash(cx.state, *first)).unwrap_or_default();
+    let count = plural(files.len(), "file");
+    cx.log_event("MDS", severity, format!("{why}: deleting {count} of the trash early, first {path}"));
+    purge(files, cx);
+}
+
+fn purge(files: Vec<FileId>, cx: &mut Context<'_>) {
+    let op = Op::Trash(Box::new(TrashOp::Purge(files)));
     let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
     let _ = cx.propose(&command, Waiter::Nobody); // The next call proposes it again.
 }
 
 /// Whether the trash, or a mirror's kept snapshots, have data that a lack of space may delete.
 pub fn may_yield(state: &State) -> bool {
-    (state.namespace().trash().totals().used_bytes > 0
-        || queries::kept_snapshots(state, Default::default()).next().is_some())
-        && state.cluster().config_number(config::TRASH_YIELDS) != 0
+    let namespace = state.namespace();
+    let has_entries = namespace.trash().totals().used_bytes > 0
+        && (yields_set_times(state) || namespace.may_keep_by_default());
+    (has_entries || queries::kept_snapshots(state, Default::default()).next().is_some())
         && state.recovery().is_none()
+}
+
+/// Whether a lack of space also shortens a time that somebody has set with `trash`.
+fn yields_set_times(state: &State) -> bool {
+    state.cluster().config_number(config::TRASH_YIELDS) != 0
+}
+
+/// Whether a file is an entry that a lack of space may delete.
+pub fn entry_yields(state: &State, file: FileId) -> bool {
+    let namespace = state.namespace();
+    namespace.trash().contains(file) && (namespace.is_kept_by_default(file) || yields_set_times(state))
 }
 
 /// Deletes the entries that would expire first, a few at a time, while too few failure domains have room for repair.
@@ -96,38 +124,52 @@ impl EarlyExpiry {
             return;
         }
         let mut shortage = Shortage { pool, is_full: &is_full, domains: BTreeMap::new() };
+        let total_bytes = pool.servers().values().map(|view| view.total_bytes).sum();
+        let (snapshots, files) =
+            self.choose(|view| shortage.full_server_of(view), total_bytes, sessions, cx.state);
+        if !(snapshots.is_empty() && files.is_empty()) {
+            (self.is_exhausted, self.deleted_at, self.paused_until) = (false, now, now.after(FREED_WITHIN));
+        }
+        for kept in &snapshots {
+            delete_early(kept, "The cluster", cx);
+        }
+        if !files.is_empty() {
+            purge_early(files, "The cluster is nearly full", Severity::Warn, cx);
+        }
+    }
+
+    /// The next snapshots to delete, or else the next files. `full_server_of` says where a chunk's space is needed.
+    pub fn choose<'a>(
+        &mut self,
+        mut full_server_of: impl FnMut(&ChunkView) -> Option<CsId>,
+        total_bytes: u64,
+        sessions: &Sessions,
+        state: &'a State,
+    ) -> (Vec<KeptSnapshot<'a>>, Vec<FileId>) {
         // A search of the trash that is under way ends first.
         if self.next == Default::default() {
-            self.awaited = self.snapshots.step(|view| shortage.full_server_of(view), sessions, cx);
-            if self.awaited.is_some() {
-                (self.is_exhausted, self.deleted_at, self.paused_until) =
-                    (false, now, now.after(FREED_WITHIN));
-                return;
+            let snapshots;
+            (snapshots, self.awaited) = self.snapshots.step(&mut full_server_of, sessions, state);
+            if !snapshots.is_empty() {
+                return (snapshots, Vec::new());
             }
         }
         // The search of the snapshots can take hours, so guests must not wait for its end while the trash could help.
         let was_exhausted = self.is_exhausted;
-        let files = self.search(shortage, cx.state);
+        let files = self.search(full_server_of, total_bytes, state);
         if self.snapshots.is_under_way() {
             self.is_exhausted = was_exhausted;
         }
-        if let Some(first) = files.first() {
-            self.is_exhausted = false;
-            self.deleted_at = now;
-            self.paused_until = now.after(FREED_WITHIN);
-            let path = queries::path_in_trash(cx.state, *first).unwrap_or_default();
-            let count = plural(files.len(), "file");
-            let message =
-                format!("The cluster is nearly full: deleting {count} of the trash early, first {path}");
-            cx.log_event("MDS", Severity::Warn, message);
-            propose(TrashOp::Purge(files), cx);
-        }
+        (Vec::new(), files)
     }
 
-    /// The next files to delete.
-    fn search(&mut self, mut shortage: Shortage<'_>, state: &State) -> Vec<FileId> {
+    fn search(
+        &mut self,
+        mut full_server_of: impl FnMut(&ChunkView) -> Option<CsId>,
+        total_bytes: u64,
+        state: &State,
+    ) -> Vec<FileId> {
         let trash = state.namespace().trash();
-        let total_bytes: u64 = shortage.pool.servers().values().map(|view| view.total_bytes).sum();
         let mut files = Vec::new();
         let mut bytes = 0;
         let mut checks = 0;
@@ -140,13 +182,15 @@ impl EarlyExpiry {
                 return files;
             }
             checks += 1;
-            if !state.namespace().leases_of_file(file).is_empty() {
-                continue; // An open file keeps its space.
+            // An open file keeps its space.
+            if !entry_yields(state, file) || !state.namespace().leases_of_file(file).is_empty() {
+                continue;
             }
             let freed = queries::chunks_of(state, file, 0).take(CHECKS_PER_STEP).find_map(|view| {
                 checks += state.chunks().weight_of(view.chunk);
-                let cs = shortage.full_server_of(&view)?;
-                let is_only_trash = state.chunks().each_file_of(view.chunk).all(|file| trash.contains(file));
+                let cs = full_server_of(&view)?;
+                let is_only_trash =
+                    state.chunks().each_file_of(view.chunk).all(|file| entry_yields(state, file));
                 is_only_trash.then_some((cs, view.chunk))
             });
             if freed.is_some() {
@@ -205,7 +249,7 @@ pub fn with_safe_time(command: &Command, cx: &Context<'_>) -> Option<Command> {
             | Op::Tenant(_)
             | Op::Frozen(_)
             | Op::Mirror(_)
-            | Op::SetAttr { change: AttrChange { size_bytes: Some(0), .. }, .. }
+            | Op::SetAttr { change: AttrChange { size_bytes: Some(_), .. }, .. }
     );
     let latest_ms = cx.latest_ms();
     let is_behind = latest_ms > time_ms + MAX_SKEW_MS as u64;

@@ -136,6 +136,7 @@ stored_levels! {
         L4: Create, Step, Rollback, Delete;
         L5: Begin;
         L7: BeginForTenant, BeginRollback;
+        L10: Trash;
     }
     TenantOp { L7: Clone, Rename, SetProperty, ShareChunks; }
     LockOp { L4: Set { holding }, Drop; }

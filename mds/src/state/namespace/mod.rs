@@ -10,6 +10,7 @@
 
 pub(super) mod acl;
 mod default_replicas;
+mod former_disks;
 mod inode;
 mod links;
 mod marks;
@@ -27,7 +28,7 @@ pub use marks::MARK_XATTR;
 pub(super) use properties::{Properties, Saved};
 pub(super) use rows::{from_head, load, write};
 pub(super) use runs::Runs;
-pub(super) use trash::{Trash, Trashed};
+pub(super) use trash::{OutsideQuota, Trash, Trashed};
 pub(super) use verify::verify;
 
 use crate::state::answer::{Refusal, name_refusal, refuse};
@@ -107,14 +108,28 @@ impl Namespace {
         self.trash.remove(file)
     }
 
-    /// Whether the trash has kept the file on terms that nobody has set, so that it must not use up a quota.
+    /// Whether the trash has kept the file in such a way that it must not use up a quota.
     pub fn is_outside_quota(&self, file: FileId) -> bool {
-        self.properties.own(file, OUTSIDE_QUOTA).is_some()
+        self.outside_quota(file).is_some()
     }
 
-    pub(in crate::state) fn set_outside_quota(&mut self, file: FileId, is_outside: bool) {
-        self.properties.set(file, OUTSIDE_QUOTA, is_outside.then_some(""));
+    pub(in crate::state) fn outside_quota(&self, file: FileId) -> Option<OutsideQuota> {
+        self.properties.own(file, OUTSIDE_QUOTA).map(OutsideQuota::from_row)
+    }
+
+    pub(in crate::state) fn set_outside_quota(&mut self, file: FileId, terms: Option<OutsideQuota>) {
+        self.properties.set(file, OUTSIDE_QUOTA, terms.map(OutsideQuota::row));
         self.touch(file);
+    }
+
+    /// Whether the trash has the file although nobody has set a time for it.
+    pub fn is_kept_by_default(&self, file: FileId) -> bool {
+        self.trash.contains(file) && self.outside_quota(file).is_some_and(|terms| !terms.has_set_time)
+    }
+
+    /// False if [`Namespace::is_kept_by_default`] holds for no file.
+    pub fn may_keep_by_default(&self) -> bool {
+        self.properties.files_with(OUTSIDE_QUOTA).next().is_some()
     }
 
     /// Has the quotas charge a file anew, although its inode stays as it is.

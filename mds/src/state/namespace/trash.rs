@@ -23,6 +23,30 @@ pub(in crate::state) struct Trashed {
     pub used_bytes: u64,
 }
 
+/// The terms of an entry that uses up no quota.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::state) struct OutsideQuota {
+    /// The property `trash` has given it its time.
+    pub has_set_time: bool,
+    /// It is a volume from a deleted snapshot.
+    pub is_of_snapshot: bool,
+}
+
+impl OutsideQuota {
+    pub(super) fn row(self) -> &'static str {
+        match (self.has_set_time, self.is_of_snapshot) {
+            (false, false) => "",
+            (true, false) => "timed",
+            (false, true) => "snapshot",
+            (true, true) => "timed snapshot",
+        }
+    }
+
+    pub(super) fn from_row(row: &str) -> OutsideQuota {
+        OutsideQuota { has_set_time: row.starts_with("timed"), is_of_snapshot: row.ends_with("snapshot") }
+    }
+}
+
 #[derive(Clone, Default)]
 pub struct Trash {
     records: CowMap<FileId, Trashed>,

@@ -6,7 +6,7 @@ use super::{Answered, Tables};
 use crate::state::answer::refuse;
 use crate::state::namespace::{Body, FILL_XATTR, MARK_XATTR, Namespace, acl};
 use crate::state::queries::mark_of;
-use wire::mds_api::{AttrChange, FileKind, MdsReply};
+use wire::mds_api::{AttrChange, FileKind, MdsReply, mode_bits};
 use wire::{ChunkId, ClientId, FileId, Status};
 
 const MOST_XATTR_BYTES: usize = 64 << 10;
@@ -25,9 +25,7 @@ pub(in crate::state) fn set_attr(
     if cuts && !tables.leases.writes(tables.namespace, client, file) {
         return refuse(Status::LeaseLost, format!("file {file} is not open for writing"));
     }
-    if cuts && change.size_bytes == Some(0) {
-        keep_contents(tables.namespace, tables.chunks, file, now);
-    }
+    let is_kept = change.size_bytes.is_some_and(|size| keep_contents(tables, file, size, now));
     let has_posix = tables.namespace.rules().has_posix();
     let inode = tables.namespace.inode_mut(file)?;
     if change.size_bytes.is_some() && inode.kind() != FileKind::File {
@@ -60,7 +58,11 @@ pub(in crate::state) fn set_attr(
     inode.mtime_ns = change.mtime_ns.unwrap_or(inode.mtime_ns);
     inode.atime_ns = change.atime_ns.unwrap_or(inode.atime_ns);
     give_up_chunks(tables, file, &dropped);
-    Ok(MdsReply::Attr(tables.namespace.attr(file)?))
+    let mut attr = tables.namespace.attr(file)?;
+    if is_kept {
+        attr.mode |= mode_bits::KEPT_IN_TRASH;
+    }
+    Ok(MdsReply::Attr(attr))
 }
 
 pub(in crate::state) fn set_xattr(

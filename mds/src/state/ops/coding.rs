@@ -162,7 +162,7 @@ fn end_seal(tables: &mut Tables, chunk: ChunkId, base: ChunkId, sealed: &Option<
     put_base(tables.chunks, tables.cluster, base, Some(record), tables.effects);
     if tables.cluster.rules().records_disks_of_bases() {
         let file = tables.chunks.get(chunk).expect("a link keeps its chunk").file;
-        tables.chunks.coded_mut().note_disk(base, tables.snapshots.origin_of(file).unwrap_or(file));
+        tables.chunks.coded_mut().note_disk(base, tables.snapshots.disk_behind(tables.namespace, file));
     }
     match (rebase, sealed) {
         (None, _) => {

@@ -134,7 +134,7 @@ fn remove_next(tables: &mut Tables, merge: &mut Merge) -> usize {
 fn begin_adding(tables: &mut Tables, merge: &mut Merge, (live, frozen): Pair) {
     let body = |file| tables.namespace.get(file).map(|inode| &inode.body);
     if tables.namespace.chunk_count_of(live) > 0 && body(live) != body(frozen) {
-        keep_contents(tables.namespace, tables.chunks, live, merge.now());
+        keep_contents(tables, live, 0, merge.now());
     }
     merge.enter(MergePhase::Adding, (live, frozen));
 }

@@ -6,7 +6,7 @@
 use super::reclaim::{drop_if_unused, reclaim_step};
 use super::rollback::{ROLLBACK_STEP, begin_rollback, step_rollback};
 use super::saved_attributes::save_at_snapshot;
-use super::sweep::{delete_snapshot, sweep};
+use super::sweep::{Volumes, delete_snapshot, sweep};
 use super::{Tables, nanoseconds};
 use crate::state::answer::{Effect, Refusal};
 use crate::state::chunks::Chunks;
@@ -48,6 +48,13 @@ pub enum FrozenOp {
     BeginForTenant(Box<NewSnapshot>),
     /// Like `Rollback`, but leaves all except a small tree to the steps.
     BeginRollback(Box<NewRollback>),
+
+    // Level 10.
+    /// Like `Delete`, but the trash keeps the volumes in it.
+    Trash {
+        file: FileId,
+        id: [u8; 16],
+    },
 }
 
 /// How far an entry walks the tree.
@@ -80,7 +87,8 @@ pub(in crate::state) fn frozen_op(
             begin_rollback(tables, &NewRollback::plain(*file, *to), usize::MAX, now)?
         }
         FrozenOp::BeginRollback(new) => begin_rollback(tables, new, ROLLBACK_STEP, now)?,
-        FrozenOp::Delete { file, id } => delete_snapshot(tables, *file, *id, now)?,
+        FrozenOp::Delete { file, id } => delete_snapshot(tables, *file, *id, Volumes::Erased, now)?,
+        FrozenOp::Trash { file, id } => delete_snapshot(tables, *file, *id, Volumes::Kept, now)?,
     }
     Ok(MdsReply::Done)
 }
@@ -155,6 +163,7 @@ fn freeze(
         chunks.share_with_copy(file, copy, runs);
     }
     namespace.copy_space(file, copy);
+    namespace.copy_former_disks(file, copy);
     snapshots.note_frozen(copy, file, snapshots.is_tenants_snapshot(taken.root));
     // Only the root has a parent yet. Its owner can't be removed, so no rollback brings that back.
     if parent == FileId(0) {

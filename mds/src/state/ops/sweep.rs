@@ -4,14 +4,53 @@ use super::Tables;
 use super::files::unlinked;
 use super::reclaim::drop_if_unused;
 use super::snapshots::STEP;
+use super::trash::keep_frozen_volume;
 use crate::state::answer::{Refusal, refuse};
+use crate::state::namespace::Namespace;
 use wire::{FileId, Status};
+
+/// A row of the properties, on each directory of a deleted snapshot whose volumes go to the trash.
+const KEPT_IN: &str = "volumes-kept-in";
+
+/// What becomes of the volumes in a deleted snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Volumes {
+    Erased,
+    Kept,
+}
+
+/// Where the trash keeps the volumes of one frozen directory.
+struct KeptIn {
+    directory: FileId,
+    snapshot: String,
+}
+
+impl KeptIn {
+    fn of(namespace: &Namespace, frozen: FileId) -> Option<KeptIn> {
+        let (directory, snapshot) = namespace.properties().own(frozen, KEPT_IN)?.split_once(' ')?;
+        Some(KeptIn { directory: FileId(directory.parse().ok()?), snapshot: snapshot.into() })
+    }
+
+    fn store(&self, namespace: &mut Namespace, frozen: FileId) {
+        let value = format!("{} {}", self.directory.0, self.snapshot);
+        namespace.properties_mut().set(frozen, KEPT_IN, Some(&value));
+    }
+
+    /// For a subdirectory: the one that it is a copy of, unless that has left the tree, which others may have rights to.
+    fn below(self, tables: &Tables, frozen: FileId) -> KeptIn {
+        let is_within =
+            |live: &FileId| tables.namespace.counted_upwards(*live).any(|at| at == self.directory);
+        let directory = tables.snapshots.counterpart_of(frozen).filter(is_within).unwrap_or(self.directory);
+        KeptIn { directory, ..self }
+    }
+}
 
 /// The files of a snapshot that are open stay until they are closed, like all removed files.
 pub(super) fn delete_snapshot(
     tables: &mut Tables,
     owner: FileId,
     id: [u8; 16],
+    volumes: Volumes,
     now: i64,
 ) -> Result<(), Refusal> {
     let Some(at) = tables.snapshots.of(owner).iter().position(|taken| taken.id == id) else {
@@ -21,8 +60,20 @@ pub(super) fn delete_snapshot(
         .snapshots
         .being_rolled_back()
         .and_then(|rollback| tables.snapshots.root_of(tables.namespace, rollback.to));
-    if source == Some(tables.snapshots.of(owner)[at].root) {
+    let taken = &tables.snapshots.of(owner)[at];
+    let (root, snapshot) = (taken.root, taken.name.clone());
+    if source == Some(root) {
         return tables.snapshots.check_no_rollback();
+    }
+    match volumes {
+        Volumes::Erased => {}
+        Volumes::Kept if tables.namespace.is_directory(root) => {
+            KeptIn { directory: owner, snapshot }.store(tables.namespace, root)
+        }
+        Volumes::Kept => {
+            let (directory, name) = (tables.namespace.inode(owner)?.parent, tables.namespace.name_of(owner));
+            keep_frozen_volume(tables, root, owner, (directory, &name), &snapshot, now);
+        }
     }
     tables.snapshots.unlist(tables.namespace, owner, |taken| taken.id == id);
     sweep(tables, now);
@@ -66,6 +117,15 @@ pub(super) fn sweep(tables: &mut Tables, now: i64) {
                 continue;
             }
             let is_directory = tables.namespace.is_directory(child);
+            match KeptIn::of(tables.namespace, file) {
+                Some(kept) if is_directory => kept.below(tables, child).store(tables.namespace, child),
+                // A file with several names is kept under its last.
+                Some(KeptIn { directory, snapshot }) if !tables.namespace.is_linked(child) => {
+                    let live = tables.snapshots.counterpart_of(child).unwrap_or(directory);
+                    keep_frozen_volume(tables, child, live, (directory, &name), &snapshot, now);
+                }
+                _ => {}
+            }
             tables.namespace.remove_name(file, &name, now);
             if is_directory {
                 tables.snapshots.doom(child);

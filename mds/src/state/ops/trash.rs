@@ -6,13 +6,12 @@ use super::reclaim::drop_if_unused;
 use super::tenants::impose;
 use super::{Tables, nanoseconds};
 use crate::state::answer::{Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::namespace::{Namespace, Trashed};
+use crate::state::namespace::{Body, Inode, Namespace, OutsideQuota, Trashed};
 use crate::state::queries::{
     check_not_mirror_copy, is_live_file, is_staged, is_worth_keeping, restraints_of,
 };
 use rkyv::{Archive, Deserialize, Serialize};
-use wire::mds_api::{FileKind, MAX_TRASH_BATCH, MdsReply, TrashRequest};
+use wire::mds_api::{FileKind, MAX_TRASH_BATCH, MdsReply, SNAPSHOT_SEPARATOR, TrashRequest};
 use wire::property::{AUTO, DEFAULT_TRASH_S, TRASH};
 use wire::{FileId, Status};
 
@@ -100,45 +99,114 @@ pub(in crate::state) fn keep_in_trash(
         let used_bytes = attr.allocated_bytes;
         namespace.put_in_trash(file, Trashed { directory, name, removed_ms, expires_ms, used_bytes });
         if is_unasked && attr.kind == FileKind::File {
-            namespace.set_outside_quota(file, true);
+            namespace.set_outside_quota(file, Some(OutsideQuota::default()));
         }
     }
 }
 
-/// The seconds for which the trash keeps a file's present contents when they are replaced as a whole.
-pub(in crate::state) fn keeps_contents(namespace: &Namespace, file: FileId) -> Option<u64> {
-    let is_kept = namespace.chunk_count_of(file) > 0
+/// Whether the trash keeps former contents of the volumes at this file or directory.
+fn keeps_versions(namespace: &Namespace, file: FileId) -> bool {
+    keeps_unasked(namespace, file) && !matches!(setting_for(namespace, file), Setting::Seconds(0))
+}
+
+/// Whether the trash keeps a file's present contents when all from this offset on is cut off or replaced.
+pub(in crate::state) fn keeps_contents(namespace: &Namespace, file: FileId, offset: u64) -> bool {
+    let Some(Inode { body: Body::File { size_bytes, chunks }, chunk_bytes, .. }) = namespace.get(file) else {
+        return false;
+    };
+    let has_data_from = |first: u64| {
+        u32::try_from(first).is_ok_and(|first| chunks.range(first, u32::MAX - first).next().is_some())
+    };
+    offset < *size_bytes
+        && has_data_from(offset / u64::from(*chunk_bytes))
         && is_live_file(namespace, file)
         && is_worth_keeping(namespace, file, || namespace.name_of(file))
-        && keeps_unasked(namespace, file);
-    match is_kept.then(|| setting_for(namespace, file))? {
-        Setting::Unset | Setting::Auto => Some(DEFAULT_TRASH_S),
-        Setting::Seconds(seconds) => (seconds > 0).then_some(seconds),
+        && keeps_versions(namespace, file)
+}
+
+/// A truncation or a rollback is about to take the contents of a file from this offset on. Keeps a clone of all of it if it
+/// is a volume, and returns whether it did. No writer may then go on with the maps that it has, since the chunks are shared.
+pub(super) fn keep_contents(tables: &mut Tables, file: FileId, offset: u64, now_ns: i64) -> bool {
+    let is_kept = keeps_contents(tables.namespace, file, offset);
+    if is_kept {
+        let directory = tables.namespace.get(file).expect("it has chunks").parent;
+        let name = tables.namespace.name_of(file);
+        keep_clone(tables, file, file, (directory, name), now_ns);
+    }
+    is_kept
+}
+
+/// A file of a deleted snapshot is about to go: keeps a clone if it is a volume. The `trash` of `live` applies, or that of the
+/// directory if `live` is gone.
+pub(super) fn keep_frozen_volume(
+    tables: &mut Tables,
+    frozen: FileId,
+    live: FileId,
+    (directory, name): (FileId, &str),
+    snapshot: &str,
+    now_ns: i64,
+) {
+    let namespace = &*tables.namespace;
+    let is_live = is_live_file(namespace, live);
+    let like = if is_live { live } else { directory };
+    // The snapshot may be older than the declaration.
+    let is_volume = is_worth_keeping(namespace, frozen, || name.into())
+        || is_live && is_worth_keeping(namespace, live, || name.into());
+    if namespace.chunk_count_of(frozen) > 0 && is_volume && keeps_versions(namespace, like) {
+        keep_clone(
+            tables,
+            frozen,
+            like,
+            (directory, format!("{name}{SNAPSHOT_SEPARATOR}{snapshot}")),
+            now_ns,
+        );
     }
 }
 
-/// A truncation or a rollback is about to replace all contents of a file: keeps a clone if it is a volume. The clone is
-/// outside the quota whatever is set, or the file could not be written to again.
-///
-/// No writer may go on with the chunks that the file has now, since they become shared.
-pub(super) fn keep_contents(namespace: &mut Namespace, chunks: &mut Chunks, file: FileId, now_ns: i64) {
-    let Some(kept_s) = keeps_contents(namespace, file) else { return };
+/// The clone gets the time that holds for `like`. It is outside the quota whatever is set, or a truncated file could not be
+/// written to again, and the deletion of a snapshot would make no room.
+fn keep_clone(
+    tables: &mut Tables,
+    file: FileId,
+    like: FileId,
+    (directory, name): (FileId, String),
+    now_ns: i64,
+) {
+    let Tables { namespace, chunks, snapshots, .. } = tables;
+    let (kept_s, has_set_time) = match setting_for(namespace, like) {
+        Setting::Unset | Setting::Auto => (DEFAULT_TRASH_S, false),
+        Setting::Seconds(seconds) => (seconds, true),
+    };
     let original = namespace.get(file).expect("it has chunks");
     let removed_ms = milliseconds(now_ns);
-    let record = Trashed {
-        directory: original.parent,
-        name: namespace.name_of(file),
-        removed_ms,
-        expires_ms: expiry(removed_ms, kept_s),
-        used_bytes: namespace.attr_of(file, original).allocated_bytes,
-    };
-    let clone = namespace.create(original.copy_in(FileId(0)));
+    let used_bytes = namespace.attr_of(file, original).allocated_bytes;
+    let record = Trashed { directory, name, removed_ms, expires_ms: expiry(removed_ms, kept_s), used_bytes };
+    let policy = snapshots.policy_of(namespace, file).expect("it has chunks");
+    let inode = Inode { policy, ..original.copy_in(FileId(0)) };
+    let clone = namespace.create(inode);
     chunks.share_with_copy(file, clone, namespace.runs_of(clone).expect("its original has chunks"));
     namespace.copy_space(file, clone);
+    namespace.copy_former_disks(file, clone);
+    let disk = snapshots.disk_behind(namespace, file);
+    namespace.begin_version(clone, disk);
+    outlast(namespace, record.directory, record.expires_ms);
     namespace.put_in_trash(clone, record);
-    namespace.set_outside_quota(clone, true);
+    let is_of_snapshot = snapshots.is_frozen(file);
+    namespace.set_outside_quota(clone, Some(OutsideQuota { has_set_time, is_of_snapshot }));
     // A tenant must not shed a limit by restoring the clone.
-    impose(namespace, clone, restraints_of(namespace, file));
+    let restraints = restraints_of(namespace, snapshots.limited_like(namespace, file));
+    impose(namespace, clone, restraints);
+}
+
+/// Keeps a directory that is in the trash, and those above it, for longer than a new entry of it.
+fn outlast(namespace: &mut Namespace, mut directory: FileId, mut expires_ms: u64) {
+    while let Some(record) = namespace.trash().get(directory).filter(|record| record.expires_ms <= expires_ms)
+    {
+        expires_ms = expires_ms.saturating_add(1);
+        let (record, above) = (Trashed { expires_ms, ..record.clone() }, record.directory);
+        namespace.put_in_trash(directory, record);
+        directory = above;
+    }
 }
 
 pub(in crate::state) fn trash_op(
@@ -205,7 +273,8 @@ fn restore_entry(
         return refuse(Status::NotFound, format!("'{name}' is no longer in the trash"));
     }
     tables.namespace.take_from_trash(file);
-    tables.namespace.set_outside_quota(file, false);
+    tables.namespace.set_outside_quota(file, None);
+    tables.namespace.end_version(file, tables.chunks.next_id());
     tables.namespace.insert_name(directory, name, file, now);
     tables.namespace.inode_mut(file)?.changed(now);
     // Without a name the file was within reach of all who had it open.

@@ -165,7 +165,10 @@ pub fn is_base_own(state: &State, chunk: ChunkId, base: ChunkId) -> bool {
     let hides_nothing = (coded.base_link(chunk).zip(sealed))
         .is_some_and(|(link, sealed)| link.base == base && link.usage.base_blocks == sealed.data_blocks);
     let Some(disk) = coded.disk_of(base) else { return hides_nothing };
-    let is_of_disk = |file: FileId| state.snapshots().origin_of(file).unwrap_or(file) == disk;
+    let is_of_disk = |file: FileId| {
+        state.snapshots().origin_of(file).unwrap_or(file) == disk
+            || state.namespace().was_disk_at(file, disk, base)
+    };
     let files = || state.chunks().each_file_of(chunk);
     files().all(is_of_disk) || hides_nothing && files().any(is_of_disk)
 }

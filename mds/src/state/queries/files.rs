@@ -134,7 +134,7 @@ pub fn truncation_step(state: &State, file: FileId, target_bytes: u64) -> Option
     let step_bytes =
         u64::from(start_of_step(state.namespace(), state.chunks(), file)?) * u64::from(inode.chunk_bytes);
     // The trash takes over all chunks of a volume at once, and none is deleted.
-    if target_bytes == 0 && crate::state::ops::keeps_contents(state.namespace(), file).is_some() {
+    if crate::state::ops::keeps_contents(state.namespace(), file, target_bytes) {
         return None;
     }
     // The file must not grow over what its writer has allocated ahead.

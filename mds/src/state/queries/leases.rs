@@ -4,6 +4,7 @@ use super::exports::is_live_file;
 use super::files::{is_within, path_below};
 use super::owners::{check_generation, first_standby, judged_claim};
 use super::snapshots::is_live_within;
+use super::volumes::is_declared;
 use crate::state::State;
 use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::{Leases, Obstacle};
@@ -13,7 +14,7 @@ use crate::state::snapshots::Snapshots;
 use shards::mutant::{Mutant, on};
 use wire::mds_api::{
     FileKind, Holding, LeaseMode, LockKind, LockRequest, MAX_LOCKS, MdsReply, OwnerClaim, Ownership,
-    RangeLock,
+    QEMU_WRITE_LOCK_BYTE, RangeLock,
 };
 use wire::{ClientId, FileId, LeaseId, Status};
 
@@ -209,12 +210,33 @@ pub fn may_hold(
     }
 }
 
+/// The lock that QEMU would hold on a mount, if another session serves the volume for writing without one. It keeps `qemu-img`
+/// from making a torn copy. A mount's own programs say by their locks what they do.
+fn lock_of_front_end(state: &State, client: ClientId, file: FileId) -> Option<RangeLock> {
+    let (namespace, leases) = (state.namespace(), state.leases());
+    let is_front_end =
+        |writer: ClientId| leases.program_of(writer).is_some_and(|name| !name.starts_with('/'));
+    let mut holders = namespace.leases_of_file(file).iter().map(|lease| lease.client);
+    let is_served = is_declared(namespace, file)
+        && holders
+            .any(|other| other != client && leases.writes(namespace, other, file) && is_front_end(other));
+    let (first, last) = (QEMU_WRITE_LOCK_BYTE, QEMU_WRITE_LOCK_BYTE);
+    is_served.then_some(RangeLock { first, last, kind: LockKind::Shared, owner: 0, handle: 0, pid: 0 })
+}
+
 /// Answers the requests that change nothing.
 pub(super) fn lock_query(state: &State, request: &LockRequest) -> Result<MdsReply, Refusal> {
     match *request {
         LockRequest::Test { client, file, lock } => {
             match state.leases().holdings().obstacle(client, file, &[lock]) {
-                None => Ok(MdsReply::Locks(Vec::new())),
+                None => {
+                    let served = lock_of_front_end(state, client, file).filter(|theirs| {
+                        lock.excludes(theirs) && (lock.first, lock.last) == (theirs.first, theirs.last)
+                    });
+                    Ok(MdsReply::Locks(Vec::from_iter(
+                        served.map(|theirs| (file, Holding::Locks(vec![theirs]))),
+                    )))
+                }
                 Some(Obstacle::Lock(_, theirs)) => {
                     let theirs = RangeLock { owner: 0, handle: 0, pid: 0, ..theirs };
                     Ok(MdsReply::Locks(vec![(file, Holding::Locks(vec![theirs]))]))

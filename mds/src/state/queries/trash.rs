@@ -4,7 +4,9 @@ use crate::state::State;
 use crate::state::answer::{Refusal, refuse};
 use crate::state::namespace::Trashed;
 use shards::numbers::ByNumber;
-use wire::mds_api::{LOST_DIRECTORY, MdsReply, TrashEntry, TrashPage, TrashRequest, lies_below};
+use wire::mds_api::{
+    LOST_DIRECTORY, MdsReply, TrashEntry, TrashPage, TrashRequest, lies_below, shown_in_trash,
+};
 use wire::property::TRASH;
 use wire::{FileId, ROOT, Status};
 
@@ -64,6 +66,7 @@ pub fn may_keep_in_trash(state: &State) -> bool {
 pub fn path_in_trash(state: &State, file: FileId) -> Option<String> {
     state.namespace().trash().get(file)?;
     trash_path(state, file, ROOT, &mut ByNumber::from_iter([(ROOT, Some(String::new()))]))
+        .map(|path| shown_in_trash(&path))
 }
 
 /// The path from `root` of a directory that may be in the trash; `None` if it lies elsewhere. `known` has the results

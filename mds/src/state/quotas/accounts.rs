@@ -21,7 +21,7 @@ pub(super) struct Accounts {
     are_rearranged: bool,
     /// Grows whenever a directory gets space back.
     releases: u64,
-    /// Grows whenever an account gets a charge of [`ChargeKind::Kept`].
+    /// Grows whenever an account gets a charge of [`ChargeKind::Kept`] or [`ChargeKind::KeptOfSnapshot`].
     kept_additions: u64,
 }
 
@@ -126,7 +126,7 @@ impl Accounts {
         }
         let [old_sums, new_sums] = [old, new].map(|charge| charge.map(Charge::sums).unwrap_or_default());
         self.releases += u64::from(old_sums.all > if has_moved { 0 } else { new_sums.all });
-        self.kept_additions += u64::from(new_sums.kept > 0);
+        self.kept_additions += u64::from(new_sums.kept > 0 || new_sums.kept_of_snapshots > 0);
         for (charge, change) in [(old, old_sums.negated()), (new, new_sums)] {
             if let Some(Charge { directory, .. }) = charge.filter(|_| !change.is_zero())
                 && let Some(account) = self.accounts.get_mut(&directory)
@@ -201,6 +201,8 @@ pub(super) struct Sums {
     pub live: u64,
     /// What the trash keeps outside the quota. It is no part of `all`.
     pub kept: u64,
+    /// The same for the volumes from deleted snapshots. It is no part of `kept` either.
+    pub kept_of_snapshots: u64,
 }
 
 impl Sums {
@@ -213,11 +215,17 @@ impl Sums {
             all: self.all.wrapping_add(change.all),
             live: self.live.wrapping_add(change.live),
             kept: self.kept.wrapping_add(change.kept),
+            kept_of_snapshots: self.kept_of_snapshots.wrapping_add(change.kept_of_snapshots),
         };
     }
 
     fn negated(self) -> Sums {
-        Sums { all: self.all.wrapping_neg(), live: self.live.wrapping_neg(), kept: self.kept.wrapping_neg() }
+        Sums {
+            all: self.all.wrapping_neg(),
+            live: self.live.wrapping_neg(),
+            kept: self.kept.wrapping_neg(),
+            kept_of_snapshots: self.kept_of_snapshots.wrapping_neg(),
+        }
     }
 }
 
@@ -233,14 +241,16 @@ pub(super) enum ChargeKind {
     Live,
     Frozen,
     Kept,
+    KeptOfSnapshot,
 }
 
 impl Charge {
     fn sums(self) -> Sums {
         match self.kind {
-            ChargeKind::Live => Sums { all: self.bytes, live: self.bytes, kept: 0 },
-            ChargeKind::Frozen => Sums { all: self.bytes, live: 0, kept: 0 },
-            ChargeKind::Kept => Sums { all: 0, live: 0, kept: self.bytes },
+            ChargeKind::Live => Sums { all: self.bytes, live: self.bytes, ..Sums::default() },
+            ChargeKind::Frozen => Sums { all: self.bytes, ..Sums::default() },
+            ChargeKind::Kept => Sums { kept: self.bytes, ..Sums::default() },
+            ChargeKind::KeptOfSnapshot => Sums { kept_of_snapshots: self.bytes, ..Sums::default() },
         }
     }
 }

@@ -49,6 +49,8 @@ pub struct Quota {
     pub live_bytes: u64,
     /// What the trash keeps below the directory outside the quota. It is no part of `used_bytes`.
     pub kept_bytes: u64,
+    /// The same for the volumes from deleted snapshots, which are no part of `kept_bytes`.
+    pub kept_of_snapshots_bytes: u64,
 }
 
 #[derive(Clone, Default)]
@@ -71,9 +73,17 @@ impl Quotas {
         let above =
             accounts.account_within(file).into_iter().flat_map(|nearest| namespace.counted_upwards(nearest));
         above.filter_map(|directory| {
-            let Sums { all: used_bytes, live: live_bytes, kept: kept_bytes } = accounts.total(directory)?;
+            let Sums { all: used_bytes, live: live_bytes, kept: kept_bytes, kept_of_snapshots } =
+                accounts.total(directory)?;
             let quota_bytes = namespace.properties().own(directory, QUOTA)?.parse().ok()?;
-            Some(Quota { directory, quota_bytes, used_bytes, live_bytes, kept_bytes })
+            Some(Quota {
+                directory,
+                quota_bytes,
+                used_bytes,
+                live_bytes,
+                kept_bytes,
+                kept_of_snapshots_bytes: kept_of_snapshots,
+            })
         })
     }
 
@@ -82,17 +92,22 @@ impl Quotas {
         self.accounts.releases()
     }
 
-    /// Changes whenever the [`Quota::kept_bytes`] of a directory grow.
+    /// Changes whenever the [`Quota::kept_bytes`] or [`Quota::kept_of_snapshots_bytes`] of a directory grow.
     pub fn kept_additions(&self) -> u64 {
         self.accounts.kept_additions()
     }
 
-    /// What a file adds to [`Quota::kept_bytes`].
+    /// What a file adds to one of these two.
     pub fn kept_bytes_of(&self, file: FileId) -> Option<u64> {
         self.accounts
             .charge_of(file)
-            .filter(|charge| charge.kind == ChargeKind::Kept)
+            .filter(|charge| matches!(charge.kind, ChargeKind::Kept | ChargeKind::KeptOfSnapshot))
             .map(|charge| charge.bytes)
+    }
+
+    /// Whether that is [`Quota::kept_of_snapshots_bytes`].
+    pub fn is_kept_of_snapshot(&self, file: FileId) -> bool {
+        self.accounts.charge_of(file).is_some_and(|charge| charge.kind == ChargeKind::KeptOfSnapshot)
     }
 
     /// A directory has a quota from now on, or none.
@@ -219,8 +234,9 @@ impl Quotas {
             };
             let kind = match snapshots.is_frozen(file) {
                 true => ChargeKind::Frozen,
-                false if is_kept(namespace, file) => ChargeKind::Kept,
-                false => ChargeKind::Live,
+                false if !is_kept(namespace, file) => ChargeKind::Live,
+                false if namespace.outside_quota(file)?.is_of_snapshot => ChargeKind::KeptOfSnapshot,
+                false => ChargeKind::Kept,
             };
             Some(Charge { directory, bytes, kind })
         })

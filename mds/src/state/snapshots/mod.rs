@@ -136,6 +136,11 @@ impl Snapshots {
         self.origins.get(&frozen).copied()
     }
 
+    /// The disk whose contents, present or former, a file has.
+    pub(in crate::state) fn disk_behind(&self, namespace: &Namespace, file: FileId) -> FileId {
+        namespace.version_of(file).or_else(|| self.origin_of(file)).unwrap_or(file)
+    }
+
     /// The file that a frozen inode stands for: its successor, or else its original. It may have been deleted.
     pub(in crate::state) fn counterpart_of(&self, frozen: FileId) -> Option<FileId> {
         self.successors.of(frozen).or_else(|| self.origin_of(frozen))

@@ -83,3 +83,42 @@ fn a_disk_and_its_snapshots_own_their_base_and_a_clone_sees_nothing_that_was_ove
     b.remove_path("/disk");
     assert!(!is_own(&b, first, base) && !is_own(&b, second, base));
 }
+
+#[test]
+fn contents_from_the_trash_own_the_bases_that_their_disk_had_until_they_were_restored() {
+    let (mut b, chunk) = bench();
+    let base = seal(&mut b, chunk);
+    measure(&mut b, chunk, 1);
+    b.declare("/disk");
+    b.take("/disk", "s");
+    b.trash_snapshot("/disk", "s");
+    b.empty("/disk");
+    assert!(is_own(&b, chunk, base));
+
+    let (disk, [of_snapshot, truncated]) = (b.at("/disk"), b.entries()[..].try_into().unwrap());
+    let restore = |b: &mut Bench, entry, name: &str| {
+        b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Restore(vec![(entry, ROOT, name.into())]))));
+    };
+    restore(&mut b, truncated, "back");
+    assert!(is_own(&b, chunk, base));
+    assert!(!b.state.namespace().was_disk_at(truncated, disk, b.state.chunks().next_id()));
+
+    // What `trash restore` does for a snapshot.
+    let new = NewSnapshot {
+        owner: disk,
+        source: of_snapshot,
+        name: "s".into(),
+        id: [1; 16],
+        created_ms: None,
+        every_s: 0,
+    };
+    b.frozen(FrozenOp::Create(new));
+    b.empty("/back");
+    let again: FileId = b.entries()[1];
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(vec![of_snapshot]))));
+    restore(&mut b, again, "again");
+    assert!(is_own(&b, chunk, base) && b.state.chunks().files_of(chunk).len() == 2);
+
+    b.clone_file(again, "clone");
+    assert!(!is_own(&b, chunk, base));
+}

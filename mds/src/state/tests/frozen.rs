@@ -20,6 +20,7 @@ pub(super) fn golden_ops() -> Vec<Op> {
             is_by_tenant: true,
             ..NewRollback::plain(file, to)
         })),
+        FrozenOp::Trash { file, id: [6; 16] },
     ];
     ops.map(|op| Op::Frozen(Box::new(op))).to_vec()
 }

@@ -55,6 +55,26 @@ fn what_was_on_its_way_changes_neither_a_promoted_nor_a_demoted_directory() {
 }
 
 #[test]
+fn a_guest_on_the_older_of_two_primaries_can_migrate_but_no_other_starts() {
+    use wire::mds_api::OwnerAction;
+    let mut b = Bench::new();
+    let (client, directory) = (ClientId(1), b.directory_in(ROOT, "vms"));
+    b.ask(client, op(MirrorOp::Set { directory, expected: None, new: state("primary"), contents: None }));
+    let (file, lease) = created(b.create(directory, "f", FileKind::File));
+    b.ask(client, op(MirrorOp::SetConflict { directory, is_older: Some(true) }));
+    for action in [OwnerAction::Confirm { advance: false }, OwnerAction::Offer] {
+        let owner = if action == OwnerAction::Offer { ClientId(2) } else { client };
+        assert_eq!(refusal(b.ask(owner, Op::Owner(Box::new(OwnerOp { file, action })))), None);
+    }
+    b.release(client, file, lease, None);
+    let opens = |client| {
+        let mut open = MdsRequest::Open { client, file, mode: LeaseMode::Write, reclaim: LeaseId(0) };
+        queries::check_mirrors(&b.state, &mut open).is_ok()
+    };
+    assert_eq!([opens(ClientId(2)), opens(client)], [true, false]);
+}
+
+#[test]
 fn only_staging_directories_are_discarded_and_only_kept_ones_outlive_their_session() {
     let mut b = Bench::new();
     b.directory_in(ROOT, "other");

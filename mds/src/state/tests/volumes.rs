@@ -1,18 +1,19 @@
 //! Which files are protected as volumes, and what the trash keeps of them.
 
-use super::frozen::{DONE, ME};
+use super::frozen::{DONE, ME, id_of};
 use super::*;
 use crate::master::files::kept_volumes::QuotaExpiry;
 use crate::master::files::tenants::check;
+use crate::master::files::trash::{EarlyExpiry, entry_yields, expired, may_yield};
 use wire::ask::{self, Request};
-use wire::mds_api::{Holding, LockKind, RangeLock, Restored};
+use wire::mds_api::{Holding, LockKind, LockRequest, RangeLock, Restored, mode_bits};
 use wire::property::{IOPS_LIMIT, QUOTA, TRASH};
 
 const MIB: u64 = 1 << 20;
 const DAY_MS: u64 = 86_400_000;
 
 impl Bench {
-    fn declare(&mut self, path: &str) {
+    pub(super) fn declare(&mut self, path: &str) {
         let (_, op) = Op::from_request(&ask::declare_volume(self.at(path)).into_message()).unwrap();
         assert_eq!(self.ask(ME, op), DONE);
     }
@@ -23,11 +24,25 @@ impl Bench {
         self.at(path)
     }
 
-    fn empty(&mut self, path: &str) {
+    pub(super) fn empty(&mut self, path: &str) {
+        self.cut(path, 0);
+    }
+
+    /// Returns whether the writer is told that its chunks are shared now.
+    fn cut(&mut self, path: &str, size: u64) -> bool {
         let file = self.at(path);
         let lease = opened(self.open(ME, file, LeaseMode::Write));
-        self.ask(ME, Op::SetAttr { file, change: AttrChange { size_bytes: Some(0), ..Default::default() } });
+        let reply = self.ask(
+            ME,
+            Op::SetAttr { file, change: AttrChange { size_bytes: Some(size), ..Default::default() } },
+        );
         self.release(ME, file, lease, None);
+        let Reply::Wire(MdsReply::Attr(attr)) = reply else { panic!("{reply:?}") };
+        attr.mode & mode_bits::KEPT_IN_TRASH != 0
+    }
+
+    pub(super) fn trash_snapshot(&mut self, path: &str, name: &str) {
+        assert_eq!(self.frozen(FrozenOp::Trash { file: self.at(path), id: id_of(name) }), DONE);
     }
 
     /// Gives a file a new chunk at each of these indexes, and ends it behind the last.
@@ -49,7 +64,7 @@ impl Bench {
         assert_eq!(self.ask(ME, Op::Locks(Box::new(LockOp::Set { file, holding }))), DONE);
     }
 
-    fn entries(&self) -> Vec<FileId> {
+    pub(super) fn entries(&self) -> Vec<FileId> {
         self.state.namespace().trash().after(FileId(0)).map(|(file, _)| *file).collect()
     }
 
@@ -186,8 +201,12 @@ fn a_large_volume_is_kept_once_and_whole_when_it_is_rolled_back_or_truncated() {
 
     b.extend_by("/d/disk", 1..9000);
     let chunks = b.ids_of_chunks(file);
+    for size in [0, 1] {
+        assert_eq!(queries::truncation_step(&b.state, file, size), None, "a step would delete chunks");
+    }
+    b.set_at("/d/disk", TRASH, "0");
     assert!(queries::truncation_step(&b.state, file, 1).is_some());
-    assert_eq!(queries::truncation_step(&b.state, file, 0), None, "a step would delete chunks");
+    b.set_at("/d/disk", TRASH, "auto");
     b.empty("/d/disk");
     assert_eq!((b.ids_of_chunks(b.entries()[1]), b.ids_of_chunks(file)), (chunks, vec![]));
 
@@ -262,4 +281,181 @@ fn a_tenant_can_only_prolong_the_administrators_automatic_trash() {
     for (value, refusal) in [("0", denied), ("3600", denied), ("86400", None), ("auto", None)] {
         assert_eq!(b.tenant_sets("/t/vm", TRASH, Some(value), false), refusal, "{value}");
     }
+}
+
+#[test]
+fn a_shrunk_volume_is_kept_whole_if_it_loses_data() {
+    for level in [FeatureLevel::L9, FeatureLevel::L10] {
+        let mut b = Bench::at_level(level);
+        let file = b.put_volume("/disk", MIB);
+        b.put_file("/plain", MIB);
+        b.extend_by("/disk", 1..3);
+        let (chunks, size) = (b.ids_of_chunks(file), b.state.attr(file).unwrap().size_bytes);
+        assert_eq!(
+            [2 * size, 2 * size, size].map(|size| b.cut("/disk", size)),
+            [false; 3],
+            "nothing is lost"
+        );
+        assert!(!b.cut("/plain", 1));
+        assert_eq!(b.cut("/disk", size / 2), level == FeatureLevel::L10);
+        let kept = b
+            .entries()
+            .into_iter()
+            .map(|entry| (b.ids_of_chunks(entry), b.state.attr(entry).unwrap().size_bytes));
+        assert_eq!(
+            kept.collect::<Vec<_>>(),
+            Vec::from_iter((level == FeatureLevel::L10).then(|| (chunks.clone(), size)))
+        );
+        assert_eq!(b.ids_of_chunks(file), chunks[..2]);
+    }
+}
+
+#[test]
+fn the_volumes_of_a_deleted_snapshot_are_kept_where_they_were() {
+    let mut b = Bench::new();
+    for directory in ["/d", "/d/stays", "/d/removed", "/d/moved", "/d/off"] {
+        b.make_directory(directory);
+        b.put_volume(&format!("{directory}/disk"), MIB);
+    }
+    b.put_file("/d/plain", MIB);
+    b.put_file("/d/late", MIB);
+    b.set_at("/d/off", TRASH, "0");
+    b.set_at("/d/disk", IOPS_LIMIT, "5");
+    let chunks = b.ids_of_chunks(b.at("/d/disk"));
+    for (path, name) in [("/d", "tree"), ("/d", "erased"), ("/d/disk", "own")] {
+        b.take(path, name);
+    }
+    b.declare("/d/late");
+    b.move_path("/d/moved", "/elsewhere");
+    b.remove_path("/d/removed/disk");
+    b.remove_path("/d/removed");
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(b.entries()[1..].to_vec()))));
+    b.drop_snapshot("/d", "erased");
+    b.trash_snapshot("/d/disk", "own");
+    b.trash_snapshot("/d", "tree");
+    b.finish_steps();
+    let kept = [
+        "/d/removed",
+        "/d/disk@own",
+        "/d/disk@tree",
+        "/d/late@tree",
+        "/d/disk@tree",
+        "/d/removed/disk@tree",
+        "/d/stays/disk@tree",
+    ];
+    assert_eq!(b.entry_paths(), kept);
+    let own = b.entries()[1];
+    assert_eq!(
+        (b.ids_of_chunks(own), b.state.namespace().property_number(own, IOPS_LIMIT)),
+        (chunks, Some(5))
+    );
+    assert!(!b.state.snapshots().has_frozen_files());
+    assert_eq!((expired(&b.state, DAY_MS, |_, _| true), restored(&b.state).verify()), (vec![], vec![]));
+}
+
+#[test]
+fn the_volumes_of_a_large_snapshot_enter_the_trash_in_steps() {
+    let mut b = Bench::new();
+    b.make_directory("/d");
+    for number in 0..5 {
+        b.put_volume(&format!("/d/{number}"), MIB);
+        b.extend_by(&format!("/d/{number}"), 1..1500);
+    }
+    b.take("/d", "s");
+    b.finish_steps();
+    b.trash_snapshot("/d", "s");
+    assert_eq!(b.entries().len(), 2);
+    b.finish_steps();
+    assert_eq!((b.entries().len(), b.state.verify()), (5, vec![]));
+}
+
+#[test]
+fn deleted_snapshots_use_no_quota_and_displace_only_each_other() {
+    let mut b = Bench::new();
+    b.make_directory("/t");
+    b.set_at("/t", QUOTA, &MIB.to_string());
+    b.put_volume("/t/deleted", MIB);
+    b.remove_path("/t/deleted");
+    b.put_volume("/t/disk", MIB);
+    for name in ["1", "2", "3"] {
+        b.take("/t/disk", name);
+        b.trash_snapshot("/t/disk", name);
+    }
+    assert_eq!((b.used("/t"), QuotaExpiry::default().search(&b.state)), (MIB / 4096, vec![b.entries()[1]]));
+}
+
+#[test]
+fn only_a_time_that_was_set_can_withstand_a_lack_of_space() {
+    let mut b = Bench::new();
+    b.make_directory("/timed");
+    b.set_at("/timed", TRASH, "3600");
+    let mut destroy = |directory: &str| {
+        let path = format!("{directory}/disk");
+        b.put_volume(&path, MIB);
+        b.take(&path, "s");
+        b.trash_snapshot(&path, "s");
+        b.cut(&path, 1);
+        b.remove_path(&path);
+    };
+    ["/timed", ""].into_iter().for_each(&mut destroy);
+    let yielding =
+        |b: &Bench| Vec::from_iter(b.entries().into_iter().map(|entry| entry_yields(&b.state, entry)));
+    assert_eq!(yielding(&b), [true; 6]);
+    assert_eq!(
+        b.ask(ClientId(0), Op::SetConfig { key: config::TRASH_YIELDS.into(), value: "0".into() }),
+        DONE
+    );
+    assert_eq!((yielding(&b), may_yield(&b.state)), (vec![false, false, false, true, true, true], true));
+}
+
+#[test]
+fn a_directory_does_not_expire_before_its_entries() {
+    let mut b = Bench::new();
+    b.make_directory("/d");
+    let (directory, file) = (b.at("/d"), b.put_volume("/d/disk", MIB));
+    b.remove_path("/d/disk");
+    b.remove_path("/d");
+    // An outage has delayed the file, which expires a moment before its directory.
+    let is_over = |removed_ms: u64, expires_ms: u64| expires_ms - removed_ms > DAY_MS;
+    assert_eq!(expired(&b.state, 2 * DAY_MS, is_over), []);
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(vec![file]))));
+    assert_eq!(expired(&b.state, 2 * DAY_MS, is_over), [directory]);
+}
+
+#[test]
+fn qemu_finds_its_write_lock_in_a_volume_that_a_front_end_serves() {
+    let mut b = Bench::new();
+    let file = b.put_volume("/disk", MIB);
+    let is_locked = |b: &Bench, byte| {
+        let lock =
+            RangeLock { first: byte, last: byte, kind: LockKind::Exclusive, owner: 1, handle: 1, pid: 1 };
+        let test = MdsRequest::Locks(Box::new(LockRequest::Test { client: ME, file, lock }));
+        b.state.query(&test).unwrap() != Reply::Wire(MdsReply::Locks(Vec::new()))
+    };
+    b.ask(
+        ClientId(0),
+        Op::OpenSession { host: "h".into(), mount_point: "pstorage-volumed".into(), nonce: 9 },
+    );
+    for (writer, is_front_end) in [(ClientId(2), false), (ClientId(3), true)] {
+        let lease = opened(b.open(writer, file, LeaseMode::Write));
+        assert_eq!([100, 101].map(|byte| is_locked(&b, byte)), [false, is_front_end]);
+        b.release(writer, file, lease, None);
+        assert!(!is_locked(&b, 101));
+    }
+}
+
+#[test]
+fn a_long_search_of_kept_snapshots_does_not_hold_up_the_trash() {
+    let mut b = Bench::new();
+    b.put_file("/copy", MIB);
+    b.extend_by("/copy", 1..9000);
+    b.take("/copy", "s");
+    let keep =
+        MirrorOp::Keep { file: b.at("/copy"), id: Box::new(id_of("s")), name: "kept".into(), keep_s: 5 };
+    assert_eq!(b.ask(ME, Op::Mirror(Box::new(keep))), DONE);
+    let deleted = b.put_volume("/disk", MIB);
+    b.remove_path("/disk");
+    let (snapshots, files) =
+        EarlyExpiry::default().choose(|_| Some(CsId(1)), 1 << 40, &Default::default(), &b.state);
+    assert_eq!((snapshots.len(), files), (0, vec![deleted]));
 }

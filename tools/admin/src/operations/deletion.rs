@@ -98,19 +98,20 @@ impl Deletion {
         self.own.len() + self.of_directory.len()
     }
 
-    /// Returns the snapshots that it has deleted. If the volume stays, so does its schedule.
-    pub fn run(&self, link: &mut MdsLink) -> Result<Vec<Snapshot>> {
+    /// Returns the snapshots that it has deleted. If the volume stays, so does its schedule. Unless `erase`, the trash
+    /// keeps the snapshots.
+    pub fn run(&self, link: &mut MdsLink, erase: bool) -> Result<Vec<Snapshot>> {
         let path = &self.volume.path;
         // The schedule would replace the newest snapshot at once.
         self.set_schedule(link, None).map_err(|error| error.about(path))?;
-        let mut deleted = self.remove_volume(link).inspect_err(|_| {
+        let mut deleted = self.remove_volume(link, erase).inspect_err(|_| {
             // The first error is the one to report.
             let _ = self.set_schedule(link, self.schedule.clone());
         })?;
         let (directory, _) = split(path)?;
         let left = |source| Error::SnapshotsLeft { path: path.clone(), source: Box::new(source) };
         for snapshot in &self.of_directory {
-            match snapshots::delete_listed(link, self.directory, snapshot) {
+            match snapshots::delete_listed(link, self.directory, snapshot, erase) {
                 Ok(is_deleted) => deleted.extend(is_deleted.then(|| Snapshot::new(directory, snapshot))),
                 // The administrator's schedule keeps it from a tenant, or it is being sent.
                 Err(error) if error.status().is_some() => {}
@@ -132,7 +133,7 @@ impl Deletion {
         })
     }
 
-    fn remove_volume(&self, link: &mut MdsLink) -> Result<Vec<Snapshot>> {
+    fn remove_volume(&self, link: &mut MdsLink, erase: bool) -> Result<Vec<Snapshot>> {
         let path = &self.volume.path;
         let mut deleted = Vec::new();
         let mut deadline = None;
@@ -142,7 +143,7 @@ impl Deletion {
                 return Err(Error::HasSnapshots { path: path.clone() });
             }
             for snapshot in own {
-                let is_deleted = snapshots::delete_listed(link, self.file(), &snapshot)
+                let is_deleted = snapshots::delete_listed(link, self.file(), &snapshot, erase)
                     .map_err(|error| error.about(&format!("{path}@{}", snapshot.name)))?;
                 deleted.extend(is_deleted.then(|| Snapshot::new(path, &snapshot)));
             }

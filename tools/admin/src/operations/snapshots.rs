@@ -80,14 +80,32 @@ pub fn rollback(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<Sna
     mds.ask(ask::Rollback { client: ClientId(0), file, to: snapshot.root }).map(|()| snapshot)
 }
 
-pub fn delete(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
+/// Unless `erase`, the trash keeps the volumes in the snapshot.
+fn delete_by_id(mds: &mut impl Metadata, file: FileId, id: SnapshotId, erase: bool) -> Result<()> {
+    let client = ClientId(0);
+    if !erase {
+        match mds.ask(ask::TrashSnapshot { client, file, id }) {
+            // The cluster's level is too low.
+            Err(error) if error.status() == Some(Status::NotSupported) => {}
+            answer => return answer,
+        }
+    }
+    mds.ask(ask::DeleteSnapshot { client, file, id })
+}
+
+pub fn delete(mds: &mut impl Metadata, file: FileId, name: &str, erase: bool) -> Result<SnapshotInfo> {
     let snapshot = find(mds, file, name)?;
-    mds.ask(ask::DeleteSnapshot { client: ClientId(0), file, id: snapshot.id }).map(|()| snapshot)
+    delete_by_id(mds, file, snapshot.id, erase).map(|()| snapshot)
 }
 
 /// Deletes one that was listed before. False if it has gone since, as the oldest of a schedule does.
-pub fn delete_listed(mds: &mut impl Metadata, file: FileId, snapshot: &SnapshotInfo) -> Result<bool> {
-    match mds.ask(ask::DeleteSnapshot { client: ClientId(0), file, id: snapshot.id }) {
+pub fn delete_listed(
+    mds: &mut impl Metadata,
+    file: FileId,
+    snapshot: &SnapshotInfo,
+    erase: bool,
+) -> Result<bool> {
+    match delete_by_id(mds, file, snapshot.id, erase) {
         Err(error) if error.status() == Some(Status::NotFound) => Ok(false),
         answer => answer.map(|()| true),
     }

@@ -32,6 +32,11 @@ impl Parameters for PathQuery {
     }
 }
 
+fn erase_in(query: &Query) -> Result<bool, InputError> {
+    let erase = query.get("erase").map_or(Ok(false), str::parse);
+    erase.map_err(|_| InputError::parameter("erase", "it is true or false"))
+}
+
 #[derive(JsonSchema)]
 pub struct DeletionQuery {
     pub path: ClusterPath,
@@ -44,12 +49,7 @@ impl Parameters for DeletionQuery {
     const NAMES: &[&str] = &["path", "erase"];
 
     fn read(query: &Query) -> Result<Self, InputError> {
-        let path = query.required("path")?;
-        let erase = query.get("erase").map_or(Ok(false), str::parse);
-        Ok(DeletionQuery {
-            path,
-            erase: erase.map_err(|_| InputError::parameter("erase", "it is true or false"))?,
-        })
+        Ok(DeletionQuery { path: query.required("path")?, erase: erase_in(query)? })
     }
 }
 
@@ -176,11 +176,24 @@ impl RecordsQuery {
     }
 }
 
-impl Parameters for NamedSnapshot {
-    const NAMES: &[&str] = &["path", "name"];
+#[derive(JsonSchema)]
+pub struct SnapshotDeletionQuery {
+    pub path: ClusterPath,
+    pub name: SnapshotName,
+    /// Erases the volumes in the snapshot at once, so that the trash does not keep them.
+    #[schemars(default)]
+    pub erase: bool,
+}
+
+impl Parameters for SnapshotDeletionQuery {
+    const NAMES: &[&str] = &["path", "name", "erase"];
 
     fn read(query: &Query) -> Result<Self, InputError> {
-        Ok(NamedSnapshot { path: query.required("path")?, name: query.required("name")? })
+        Ok(SnapshotDeletionQuery {
+            path: query.required("path")?,
+            name: query.required("name")?,
+            erase: erase_in(query)?,
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use super::replies::{
 };
 use super::requests::{
     AuditQuery, DeletionQuery, LIMITS, NamedSnapshot, NewClone, NewDirectory, NewLimits, NewQuota, NewSize,
-    NewVolume, PageQuery, PathQuery, RecordsQuery, SubtreeQuery,
+    NewVolume, PageQuery, PathQuery, RecordsQuery, SnapshotDeletionQuery, SubtreeQuery,
 };
 use super::route::{JsonOrCsv, NoBody, Route};
 use admin::operations::listing::{self, Volume};
@@ -56,7 +56,8 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .summary("Takes a snapshot of a volume, or of a directory at one moment"),
         Route::new("DELETE", "/snapshot", delete_snapshot)
             .named("snapshots", "deleteSnapshot")
-            .summary("Deletes a snapshot"),
+            .summary("Deletes a snapshot")
+            .note("The trash keeps the volumes in it, by default for a day."),
         Route::new("POST", "/rollbacks", roll_back)
             .named("snapshots", "rollBack")
             .summary("Returns a volume or directory to a snapshot")
@@ -188,14 +189,14 @@ fn create_snapshot(
 
 fn delete_snapshot(
     call: &mut Call,
-    NamedSnapshot { path, name }: NamedSnapshot,
+    SnapshotDeletionQuery { path, name, erase }: SnapshotDeletionQuery,
     _: NoBody,
 ) -> Reply<Snapshot> {
     let attr = call.file_or_directory(&path)?;
     if attr.kind == FileKind::File {
         call.check_links(&path, attr.file)?;
     }
-    Ok(Snapshot::new(&path, &snapshots::delete(&mut call.link, attr.file, &name.0)?))
+    Ok(Snapshot::new(&path, &snapshots::delete(&mut call.link, attr.file, &name.0, erase)?))
 }
 
 fn roll_back(call: &mut Call, _: (), NamedSnapshot { path, name }: NamedSnapshot) -> Reply<Snapshot> {

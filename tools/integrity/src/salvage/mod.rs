@@ -122,7 +122,12 @@ fn read_all(
     take: &mut dyn FnMut(&mut MdsLink, u32, &[u8]) -> Result,
 ) -> Result<Option<Losses>> {
     let ancestors = link.ask(ask::ListAncestors { chunk: chunk.chunk })?;
-    let mut reader = Reader::new(link, chunk, &ancestors)?;
+    let next_bases = match link.ask(ask::ListNextBases { chunk: chunk.chunk }) {
+        // The cluster's level is too low.
+        Err(error) if error.status() == Some(wire::Status::NotSupported) => Vec::new(),
+        answer => answer?,
+    };
+    let mut reader = Reader::new(link, chunk, &ancestors, &next_bases)?;
     let lacks_fragments = chunk.is_online && reader.lacks_fragments()?;
     let blocks = length_of(chunk).div_ceil(BLOCK) as u32;
     let mut losses = Losses::new();
@@ -139,7 +144,7 @@ fn read_all(
     // Only the metadata has vouched for these ancestors, and a file may have begun to write to one meanwhile.
     let vouched_for = |all: &[(Ancestor, Option<PlacedBase>)]| -> BTreeSet<ChunkId> {
         all.iter()
-            .filter(|(ancestor, _)| ancestor.last_sequence.is_none() && !ancestor.replicas.is_empty())
+            .filter(|(ancestor, _)| ancestor.last_sequence.is_none())
             .map(|(ancestor, _)| ancestor.chunk)
             .collect()
     };

@@ -13,7 +13,7 @@ use std::ops::Range;
 use wire::coding::{Base, BlockSet, HEADER_BLOCK, PlacedBase, VISIBLE_BLOCK};
 use wire::compare::Version;
 use wire::data::first_mismatch;
-use wire::mds_api::{Ancestor, Freshness, UnreadableChunk};
+use wire::mds_api::{Ancestor, Freshness, NextBase, UnreadableChunk};
 use wire::{BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, Frame, Head, Kind, Status};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -141,6 +141,7 @@ impl<'a> Reader<'a> {
         link: &mut MdsLink,
         chunk: &'a UnreadableChunk,
         ancestors: &'a [(Ancestor, Option<PlacedBase>)],
+        next_bases: &'a [NextBase],
     ) -> Result<Reader<'a>> {
         let mut sources = Vec::new();
         for source in &chunk.sources {
@@ -160,15 +161,16 @@ impl<'a> Reader<'a> {
                 sources.push(Source { addr, id, ancestor: Some(ancestor), quality: Quality::Old, holes });
             }
         }
-        let placed = Vec::from_iter(chunk.base.iter().chain(ancestors.iter().flat_map(|(_, base)| base)));
+        let present = chunk.base.iter().chain(ancestors.iter().flat_map(|(_, base)| base));
+        let placed = Vec::from_iter(present.chain(next_bases.iter().map(|next| &next.base)));
         let mut bases: Vec<BaseReader> = Vec::new();
         for placed in &placed {
             if bases.iter().all(|reader| reader.id() != placed.base.id) {
                 bases.extend(BaseReader::new(link, placed)?);
             }
         }
-        let next = ancestors.iter().filter(|(of, _)| of.chunk == chunk.chunk && of.last_sequence.is_none());
-        let own = next.flat_map(|(_, base)| base).chain(chunk.base.iter().filter(|_| chunk.is_base_own));
+        let next = next_bases.iter().filter(|next| next.is_own).map(|next| &next.base);
+        let own = next.chain(chunk.base.iter().filter(|_| chunk.is_base_own));
         Ok(Reader { sources, bases, placed, own_bases: own.map(|placed| placed.base.id).collect() })
     }
 

@@ -52,23 +52,26 @@ fn own_device(setup: &Setup, server: &LocalCs) -> Outcome<Option<BlockDevice>> {
 
 /// `rm-cs --force` on another host may have cut the drain short, which the master does not record.
 fn erase_if_needless(setup: &Setup, device: &BlockDevice) -> Outcome {
-    await_fresh_counts(setup)?;
-    if may_need_old_replicas(&Membership::ask(setup)?.stat.chunks) {
-        return Err("some chunks are down to one replica or none".into());
-    }
+    let mut link = setup.context.link()?;
+    let is_counted =
+        || Ok(link.ask(ask::GetHealth)?.conditions.iter().all(|found| found.code != "HEALTH_UNKNOWN"));
+    check_needless(is_counted, || Ok(Membership::ask(setup)?.stat.chunks))?;
     Ok(device.erase()?)
 }
 
 /// A large cluster shows the counts of its last complete pass, which may be from before the server left.
-fn await_fresh_counts(setup: &Setup) -> Outcome {
-    let mut link = setup.context.link()?;
-    system::wait_for(COUNTED_WITHIN, || {
-        let conditions = link.ask(ask::GetHealth)?.conditions;
-        match conditions.iter().any(|condition| condition.code == "HEALTH_UNKNOWN") {
-            true => Err("the master has not counted the chunks yet".into()),
-            false => Ok(()),
-        }
-    })
+fn check_needless(
+    mut is_counted: impl FnMut() -> Outcome<bool>,
+    counts: impl FnOnce() -> Outcome<ChunkCounts>,
+) -> Outcome {
+    system::wait_for(COUNTED_WITHIN, || match is_counted()? {
+        true => Ok(()),
+        false => Err(String::from("the master has not counted the chunks yet")),
+    })?;
+    match may_need_old_replicas(&counts()?) {
+        true => Err("some chunks are down to one replica or none".into()),
+        false => Ok(()),
+    }
 }
 
 /// A single replica is no sign of that if no chunk is meant to have more.
@@ -80,6 +83,14 @@ fn may_need_old_replicas(chunks: &ChunkCounts) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_drive_is_not_erased_on_counts_from_before_its_server_left() {
+        let asked = std::cell::Cell::new(0);
+        let is_counted = || Ok(asked.replace(asked.get() + 1) > 0);
+        let counts = || Ok(ChunkCounts { offline: (asked.get() > 1).into(), ..Default::default() });
+        assert!(check_needless(is_counted, counts).is_err_and(|why| why.contains("one replica or none")));
+    }
 
     #[test]
     fn a_drive_is_kept_while_chunks_are_down_to_their_last_replica() {

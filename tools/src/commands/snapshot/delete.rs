@@ -19,6 +19,9 @@ pub struct Delete {
     pub(super) existing: Existing,
     #[command(flatten)]
     selection: Selection,
+    /// Erase the volumes in it at once. Otherwise the trash keeps them, by default for a day.
+    #[arg(long)]
+    erase: bool,
     /// Only show what would be deleted.
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -43,7 +46,7 @@ impl Delete {
     }
 }
 
-pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delete) -> Outcome {
+pub fn delete(context: &Context, Delete { existing, selection, erase, dry_run }: &Delete) -> Outcome {
     let path = &existing.of.path;
     let name = selection.pattern.is_none().then_some(existing.name.as_str());
     if let Some(name) = name {
@@ -53,7 +56,9 @@ pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delet
         }
         if !selection.recursive && !dry_run {
             confirm(existing.yes, &format!("Delete snapshot {}?", at(path, name)))?;
-            change(context, path, name, snapshots::delete)?;
+            change(context, path, name, |cluster, file, name| {
+                snapshots::delete(cluster, file, name, *erase)
+            })?;
             let sentence = format!("Snapshot {} was deleted.", at(path, name));
             return context.tell(json!({ "path": path, "name": name }), &sentence);
         }
@@ -73,7 +78,7 @@ pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delet
         true => (found.iter().collect(), None),
         false => {
             ask(&found, existing.yes)?;
-            delete_each(context, &found)?
+            delete_each(context, &found, *erase)?
         }
     };
     if context.json {
@@ -120,6 +125,7 @@ fn ask(all: &[ListedSnapshot], yes: bool) -> Outcome {
 fn delete_each<'a>(
     context: &Context,
     all: &'a [ListedSnapshot],
+    erase: bool,
 ) -> Outcome<(Vec<&'a ListedSnapshot>, Option<String>)> {
     let mut link = context.link()?;
     let bar = ProgressBar::new(all.len() as u64);
@@ -127,7 +133,7 @@ fn delete_each<'a>(
     let mut refused = 0;
     let mut outage = None;
     for listed in all {
-        match snapshots::delete_listed(&mut link, listed.owner, &listed.info) {
+        match snapshots::delete_listed(&mut link, listed.owner, &listed.info, erase) {
             Ok(is_deleted) => deleted.extend(is_deleted.then_some(listed)),
             Err(error) if error.status().is_some() => {
                 bar.suspend(|| eprintln!("pstorage: {}: {error}", at(&listed.path, &listed.info.name)));

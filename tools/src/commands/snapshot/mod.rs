@@ -37,7 +37,8 @@ pub enum Snapshot {
     ///
     /// Example: pstorage -c pcs1 snapshot rollback /vms/web1 before-upgrade
     Rollback(Existing),
-    /// Deletes a snapshot, or all that match in a file, a directory or a tree. A schedule goes on taking new ones.
+    /// Deletes a snapshot, or all that match in a file, a directory or a tree. The trash keeps the volumes in them. A
+    /// schedule goes on taking new ones.
     ///
     /// Examples: pstorage -c pcs1 snapshot delete /vms/web1 before-upgrade; pstorage -c pcs1 snapshot delete -R /vms --match
     /// 'auto-1h-*'
@@ -169,7 +170,7 @@ fn change(
     context: &Context,
     path: &str,
     name: &str,
-    operation: fn(&mut Cluster, wire::FileId, &str) -> admin::Result<SnapshotInfo>,
+    operation: impl Fn(&mut Cluster, wire::FileId, &str) -> admin::Result<SnapshotInfo>,
 ) -> Outcome<SnapshotInfo> {
     let run = |cluster: &Cluster| Ok(operation(&mut cluster.clone(), cluster.stat(path)?.file, name));
     with_cluster(context, path, run)?.map_err(|error| format!("{path}: {error}"))

@@ -18,7 +18,7 @@ pub struct Delete {
     /// Also delete its snapshots and its snapshot-schedule, and those snapshots of its directory that hold no other file.
     #[arg(long)]
     with_snapshots: bool,
-    /// Erase it at once. Otherwise the trash keeps it, by default for a day.
+    /// Erase it and these snapshots at once. Otherwise the trash keeps them, by default for a day.
     #[arg(long)]
     erase: bool,
     /// Do not ask. Without a terminal nothing is asked either.
@@ -29,7 +29,7 @@ pub struct Delete {
 pub fn delete(context: &Context, Delete { path, with_snapshots, erase, yes, .. }: &Delete) -> Outcome {
     let mut link = context.link()?;
     let (volume, deleted) = match with_snapshots {
-        true => delete_with_snapshots(&mut link, path, *yes)?,
+        true => delete_with_snapshots(&mut link, path, *erase, *yes)?,
         false => (delete_alone(&mut link, path, *yes)?, Vec::new()),
     };
     let mut sentence = match deleted.len() {
@@ -72,7 +72,12 @@ fn delete_alone(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<Volume> {
     })
 }
 
-fn delete_with_snapshots(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<(Volume, Vec<Snapshot>)> {
+fn delete_with_snapshots(
+    link: &mut MdsLink,
+    path: &str,
+    erase: bool,
+    yes: bool,
+) -> Outcome<(Volume, Vec<Snapshot>)> {
     let mut deletion = Deletion::check(link, path)?;
     if is_asking(yes) {
         let snapshots = plural(deletion.snapshot_count(), "snapshot");
@@ -80,6 +85,6 @@ fn delete_with_snapshots(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<(
         // The answer may have taken long enough for a guest to start.
         deletion = deletion.check_again(link)?;
     }
-    let deleted = deletion.run(link)?;
+    let deleted = deletion.run(link, erase)?;
     Ok((deletion.volume, deleted))
 }

@@ -119,6 +119,7 @@ impl Names<'_> {
         let changes = files.map(|((file, removed, to), more)| {
             let place =
                 Place::of_entry(self.state, to.unwrap_or((removed.directory, &removed.name)), Some(file));
+            let place = Place { path: wire::mds_api::shown_in_trash(&place.path), ..place };
             let change = Change::at(action, place).proven_by(Proof::LeftTrash(file));
             if more > 0 { change.named(format!("and {more} more")) } else { change }
         });

@@ -12,7 +12,7 @@ pub(super) fn frozen(state: &State, op: &FrozenOp) -> Vec<Change> {
             Change::on(state, CREATE_SNAPSHOT, new.owner).named(&new.name)
         }
         FrozenOp::BeginForTenant(new) => Change::on(state, CREATE_SNAPSHOT, new.owner).named(&new.name),
-        FrozenOp::Delete { file, id } => {
+        FrozenOp::Delete { file, id } | FrozenOp::Trash { file, id } => {
             match state.snapshots().of(*file).iter().find(|taken| taken.id == *id) {
                 Some(taken) => Change::on(state, DELETE_SNAPSHOT, *file).named(&taken.name),
                 None => return Vec::new(),
