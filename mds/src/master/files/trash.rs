@@ -23,21 +23,21 @@ const FREED_WITHIN: Duration = Duration::from_secs(12);
 const CHECKS_PER_STEP: usize = 4096;
 const PARTS_PER_STEP: u64 = 200;
 
-/// Deletes some of the entries whose time is over. An open recovery may still need them.
-pub fn expire(cx: &mut Context<'_>) {
+/// Deletes some of the entries whose time is over.
+pub fn expire(budget: usize, cx: &mut Context<'_>) {
     let early_ms = if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 };
     let is_over = |removed_ms, expires_ms: u64| cx.is_over(removed_ms, expires_ms.saturating_sub(early_ms));
-    let files = expired(cx.state, cx.earliest_ms() + early_ms, is_over);
-    if !files.is_empty() && cx.state.recovery().is_none() {
+    let files = expired(cx.state, cx.earliest_ms() + early_ms, budget, is_over);
+    if !files.is_empty() {
         purge(files, cx);
     }
 }
 
 /// The next entries to delete, of those that are due at this time. `is_over` judges the times of a removal and an expiry.
-pub fn expired(state: &State, now_ms: u64, is_over: impl Fn(u64, u64) -> bool) -> Vec<FileId> {
+pub fn expired(state: &State, now_ms: u64, budget: usize, is_over: impl Fn(u64, u64) -> bool) -> Vec<FileId> {
     let trash = state.namespace().trash();
     let (mut files, mut bytes) = (Vec::new(), 0u64);
-    for (file, removed_ms, expires_ms) in trash.due_at(now_ms).take(CHECKS_PER_STEP) {
+    for (file, removed_ms, expires_ms) in trash.due_at(now_ms).take(budget) {
         if files.len() == MAX_TRASH_BATCH || bytes >= EXPIRED_BYTES {
             break;
         }

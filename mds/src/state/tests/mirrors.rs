@@ -63,15 +63,14 @@ fn a_guest_on_the_older_of_two_primaries_can_migrate_but_no_other_starts() {
     let (file, lease) = created(b.create(directory, "f", FileKind::File));
     b.ask(client, op(MirrorOp::SetConflict { directory, is_older: Some(true) }));
     for action in [OwnerAction::Confirm { advance: false }, OwnerAction::Offer] {
-        let owner = if action == OwnerAction::Offer { ClientId(2) } else { client };
-        assert_eq!(refusal(b.ask(owner, Op::Owner(Box::new(OwnerOp { file, action })))), None);
+        assert_eq!(refusal(b.ask(client, Op::Owner(Box::new(OwnerOp { file, action })))), None);
     }
     b.release(client, file, lease, None);
     let opens = |client| {
         let mut open = MdsRequest::Open { client, file, mode: LeaseMode::Write, reclaim: LeaseId(0) };
         queries::check_mirrors(&b.state, &mut open).is_ok()
     };
-    assert_eq!([opens(ClientId(2)), opens(client)], [true, false]);
+    assert_eq!([opens(client), opens(ClientId(2))], [true, false]);
 }
 
 #[test]

@@ -350,7 +350,7 @@ fn the_volumes_of_a_deleted_snapshot_are_kept_where_they_were() {
         (chunks, Some(5))
     );
     assert!(!b.state.snapshots().has_frozen_files());
-    assert_eq!((expired(&b.state, DAY_MS, |_, _| true), restored(&b.state).verify()), (vec![], vec![]));
+    assert_eq!((expired(&b.state, DAY_MS, 100, |_, _| true), restored(&b.state).verify()), (vec![], vec![]));
 }
 
 #[test]
@@ -417,9 +417,9 @@ fn a_directory_does_not_expire_before_its_entries() {
     b.remove_path("/d");
     // An outage has delayed the file, which expires a moment before its directory.
     let is_over = |removed_ms: u64, expires_ms: u64| expires_ms - removed_ms > DAY_MS;
-    assert_eq!(expired(&b.state, 2 * DAY_MS, is_over), []);
+    assert_eq!(expired(&b.state, 2 * DAY_MS, 100, is_over), []);
     b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(vec![file]))));
-    assert_eq!(expired(&b.state, 2 * DAY_MS, is_over), [directory]);
+    assert_eq!(expired(&b.state, 2 * DAY_MS, 100, is_over), [directory]);
 }
 
 #[test]
