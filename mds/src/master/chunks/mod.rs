@@ -19,3 +19,4 @@ pub mod salvage;
 pub mod scan_budget;
 pub mod scheduler;
 pub mod sets;
+pub mod work;
