@@ -76,7 +76,7 @@ fn all_reports_have_the_exact_space_through_snapshots_clones_and_a_kill() {
     expect(&c, "/template", [3648, 0, 0]);
     change(&c, "/template", [write(1024, 128), discard(2048, 1024)]);
     expect(&c, "/template", [2624, 128, 1152]);
-    c.admin(&["snapshot", "delete", "/template", "one"]);
+    c.admin(&["snapshot", "delete", "--erase", "/template", "one"]);
     expect(&c, "/template", [2624, 2624, 0]);
 
     fs::create_dir(c.mnt("vms")).expect("made");

@@ -265,7 +265,7 @@ impl Kind for Create {
                     self.refusal = Some(Box::new(why));
                     task.call(
                         cx,
-                        Unlink { parent: self.parent, name: self.new.name.clone() },
+                        Unlink { parent: self.parent, name: self.new.name.clone(), file: None },
                         CreateWait::Remove,
                     )
                 }

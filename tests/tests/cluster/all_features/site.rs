@@ -57,7 +57,7 @@ impl Site {
     pub fn remove_tree(&self, path: &str) {
         if self.try_shell(&format!("p get-attr {path}")).code == 0 {
             for name in self.snapshots(path) {
-                self.shell(&format!("p snapshot delete -y {path} {name}"));
+                self.shell(&format!("p snapshot delete -y --erase {path} {name}"));
             }
             // The mount may still have names that are gone.
             std::thread::sleep(NAMES_EXPIRE);

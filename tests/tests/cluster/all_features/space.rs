@@ -69,7 +69,7 @@ impl CountedDisk {
         self.snapshots.push_back((name, self.live));
         if self.snapshots.len() > MAX_SNAPSHOTS {
             let (oldest, _) = self.snapshots.pop_front().expect("there are some");
-            self.cluster.admin(&["snapshot", "delete", "-y", "/counted/disk", &oldest]);
+            self.cluster.admin(&["snapshot", "delete", "-y", "--erase", "/counted/disk", &oldest]);
         }
     }
 
@@ -96,7 +96,7 @@ impl CountedDisk {
 
     pub fn delete_snapshots(&self) {
         for (name, _) in &self.snapshots {
-            self.cluster.admin(&["snapshot", "delete", "-y", "/counted/disk", name]);
+            self.cluster.admin(&["snapshot", "delete", "-y", "--erase", "/counted/disk", name]);
         }
     }
 }

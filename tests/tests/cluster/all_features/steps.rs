@@ -342,7 +342,7 @@ impl Run {
         if self.snapshots.len() > MAX_SNAPSHOTS {
             let (name, tree) = self.any_snapshot();
             tree.verify(&self.root().join(".snapshots").join(&name));
-            self.shell(&format!("p snapshot delete -y /vms {name}"));
+            self.shell(&format!("p snapshot delete -y --erase /vms {name}"));
             self.snapshots.remove(&name);
         }
     }
@@ -416,7 +416,7 @@ impl Run {
         for name in
             kept.iter().filter(|name| !self.snapshots.contains_key(*name) && !name.starts_with("mirror-"))
         {
-            self.shell(&format!("p snapshot delete -y /vms {name}"));
+            self.shell(&format!("p snapshot delete -y --erase /vms {name}"));
         }
     }
 
