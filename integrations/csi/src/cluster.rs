@@ -67,14 +67,14 @@ pub fn declare_volume(volume: &Item) -> Outcome {
     tool::run(pstorage(&["volume", "create"], &volume.data()).arg(format!("{}K", bytes >> 10))).map(drop)
 }
 
-/// Has the trash keep all files of a volume that is about to be deleted, unless the administrator has set `trash`.
-pub fn keep_in_trash(volume: &Item) -> Outcome {
-    let text = tool::run(&mut pstorage(&["get-attr"], volume.path()))?;
+/// Has the trash keep all files of a volume or snapshot that is about to be deleted, unless the administrator has set `trash`.
+pub fn keep_in_trash(item: &Item) -> Outcome {
+    let text = tool::run(&mut pstorage(&["get-attr"], item.path()))?;
     let attributes: serde_json::Value = serde_json::from_str(&text).map_err(internal)?;
     if attributes.get("trash").is_some() {
         return Ok(());
     }
-    match tool::run(pstorage(&["set-attr"], volume.path()).arg("trash=auto")) {
+    match tool::run(pstorage(&["set-attr"], item.path()).arg("trash=auto")) {
         // A cluster that is being upgraded may not know this value.
         Err(status) if !status.message().contains("trash: ") => Err(status),
         _ => Ok(()),

@@ -120,9 +120,7 @@ impl Controller {
                 return Err(in_use(&item, attachment));
             }
             cluster::prepare_deletion(item.path())?;
-            if collection == Volumes {
-                cluster::keep_in_trash(&item)?;
-            }
+            cluster::keep_in_trash(&item)?;
         }
         self.catalog.delete(collection, id).map(|()| Empty {})
     }

@@ -230,7 +230,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 1,
         unit: "1 = on, 0 = off",
-        meaning: "Files in the trash are deleted before their time when new data or a rebuild needs their space.",
+        meaning: "What the trash keeps for a time set with 'trash' is deleted early when new data or a rebuild needs its space. What it keeps by default always is.",
     },
     Key {
         name: MAX_OFFLINE_CS_HOSTS,

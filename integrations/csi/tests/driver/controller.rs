@@ -37,7 +37,7 @@ fn without_the_mount_the_driver_says_who_it_is_and_does_nothing() {
 }
 
 #[test]
-fn a_deleted_volume_comes_back_from_the_trash() {
+fn a_deleted_volume_or_snapshot_comes_back_from_the_trash() {
     let Some(site) = Site::new() else { return };
     let node = &site.nodes[0];
     let kinds =
@@ -46,6 +46,16 @@ fn a_deleted_volume_comes_back_from_the_trash() {
         site.create(&creating(id, 32, &capability));
         write_synced(&site.start_pod(node, id, &capability).join("file"), id).unwrap();
         site.stop_pod(node, id);
+        site.controller.act("CreateSnapshot", &snapshotting(id, id)).unwrap();
+        site.controller.act("DeleteSnapshot", &by_id(id)).unwrap();
+        let (from, to) = (format!("/kubernetes/tmp/snapshots-{id}"), format!("/kubernetes/snapshots/{id}"));
+        site.cluster.pstorage(&["trash", "restore", &from, "--to", &to]);
+        let copy = format!("{id}-copy");
+        let request = from_snapshot(id, creating(&copy, 32, &capability));
+        wait_until("the mount shows the snapshot", || site.controller.act("CreateVolume", &request).is_ok());
+        assert_eq!(std::fs::read_to_string(site.start_pod(node, &copy, &capability).join("file")).unwrap(), id);
+        site.stop_pod(node, &copy);
+
         site.controller.act("DeleteVolume", &by_id(id)).unwrap();
         let (from, to) = (format!("/kubernetes/tmp/volumes-{id}"), format!("/kubernetes/volumes/{id}"));
         site.cluster.pstorage(&["trash", "restore", &from, "--to", &to]);
