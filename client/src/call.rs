@@ -118,6 +118,8 @@ pub enum LockCall {
     WritePagesBy(PageWriter),
     /// The answer to a [`PageWriter`], with the number that it was given.
     PagesWritten(u64),
+    /// Finds the write lock of a QEMU on this host whose image would be shrunk to this size by another handle.
+    AgainstShrink { file: FileId, handle: Option<u64>, size_bytes: u64, done: Done<Option<RangeLock>> },
 }
 
 /// Is called before other hosts learn that an exclusive lock of a file has ended. It must not block. True: it writes the
@@ -129,7 +131,7 @@ impl LockCall {
         match self {
             LockCall::Lock { done, .. } => done(Err(why)),
             LockCall::Unlock { done, .. } => done(Err(why)),
-            LockCall::Test { done, .. } => done(Err(why)),
+            LockCall::Test { done, .. } | LockCall::AgainstShrink { done, .. } => done(Err(why)),
             LockCall::WritePagesBy(_) | LockCall::PagesWritten(_) => {}
         }
     }
@@ -344,6 +346,13 @@ pub enum Call {
     Unlink {
         parent: FileId,
         name: String,
+        done: Done<()>,
+    },
+    /// The same for a caller that knows which file has the name.
+    UnlinkFile {
+        parent: FileId,
+        name: String,
+        file: FileId,
         done: Done<()>,
     },
     /// A program closes the file: everybody finds it complete from now on. Like `Sync`, except for new files.
@@ -570,7 +579,7 @@ impl std::fmt::Debug for Call {
             Call::Read { .. } => "Read",
             Call::Write { .. } => "Write",
             Call::Append { .. } => "Append",
-            Call::Unlink { .. } => "Unlink",
+            Call::Unlink { .. } | Call::UnlinkFile { .. } => "Unlink",
             Call::Flush { .. } => "Flush",
             Call::Sync { .. } => "Sync",
             Call::SyncNames { .. } => "SyncNames",
