@@ -18,6 +18,14 @@ pub const MAX_RELATED_CLONES: usize = 8;
 /// Extents of the largest chunk.
 pub const MAX_EXTENTS: usize = 4096;
 
+/// The extents of a shard's capacity that take no new data, and that it does not report. They are for writes that other
+/// replicas have already, and for the new base of a rebase, of which a large disk can hold the largest fragment.
+#[inline]
+pub fn reserved_extents(capacity_extents: u64) -> u64 {
+    let most = (capacity_extents / 1024).clamp((32 << 20) / EXTENT_BYTES, (128 << 20) / EXTENT_BYTES);
+    most.min(capacity_extents / 64)
+}
+
 /// A chunk with all writes up to a sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Version {
@@ -42,6 +50,16 @@ pub struct Extent {
     pub is_shared: bool,
     /// The CRC of the CRCs of its blocks. Different digests disprove equal contents; equal ones prove nothing.
     pub digest: u32,
+}
+
+impl Extent {
+    /// One whose blocks have these checksums, and that shares nothing.
+    pub fn of(crcs: &[BlockCrc]) -> Extent {
+        let crcs: &[BlockCrc; EXTENT_BYTES as usize / BLOCK_BYTES] = crcs.try_into().expect("a whole extent");
+        let blocks = crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE));
+        let digest = crate::crc(crcs.map(|crc| crc.0.to_le_bytes()).as_flattened());
+        Extent { blocks, digest, ..Extent::default() }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

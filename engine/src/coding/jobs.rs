@@ -14,6 +14,7 @@ use super::reads::Reads;
 use super::rebase::Rebase;
 use super::rebuild::Rebuild;
 use super::seal::Seal;
+use super::share::SharingThaw;
 use super::stats::{CodingStats, JobStep};
 use super::table::Table;
 use crate::disk_time::Share;
@@ -23,7 +24,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::coding::{BlockSet, CodingReport, Conversion, JobEnd, PlacedBase, Span};
+use wire::coding::{BlockSet, CodingReport, Conversion, JobEnd, PlacedBase, SealOrder, Span};
 use wire::extents::Listing;
 use wire::time_slice::TimeSlice;
 use wire::{ChunkId, DataMeta, Epoch, Frame, Kind, LeaseId, Status, flags};
@@ -118,6 +119,17 @@ impl Step<'_, '_> {
         self.submit(|waiter| Op::Change(waiter, frame));
     }
 
+    /// See [`Op::Share`].
+    pub fn share(&mut self, offer: Listing) {
+        self.submit(|waiter| Op::Share(waiter, Box::new(offer)));
+    }
+
+    /// Reads this shard's replica of another chunk. The answer has that replica's last sequence and watermark.
+    pub fn fetch_replica(&mut self, chunk: ChunkId, blocks: &Range<u32>) {
+        self.bytes += blocks.len() as u64 * u64::from(BLOCK);
+        self.ask(None, Frame::bare(head_for(Kind::Fetch, (chunk, Epoch(0)), blocks, 0)));
+    }
+
     pub fn attach(&mut self, layer: Layer) {
         self.submit(|waiter| Op::Attach(waiter, layer));
     }
@@ -167,21 +179,19 @@ impl Step<'_, '_> {
         self.ask(None, Frame::bare(head_for(Kind::Sums, self.id, blocks, 0)));
     }
 
-    /// Writes blocks of a fragment, or without `data` makes holes of them. Only a rebuild, which writes to this shard, may
-    /// use reserved space.
-    pub fn put(
-        &mut self,
-        at: Option<SocketAddr>,
-        fragment: ChunkId,
-        blocks: &Range<u32>,
-        data: Option<Blocks>,
-    ) {
-        let reserve = if at.is_none() { flags::FILL } else { 0 };
+    /// Writes blocks of this shard's fragment, or without `data` makes holes of them. It may use reserved space.
+    pub fn put(&mut self, fragment: ChunkId, blocks: &Range<u32>, data: Option<Blocks>) {
+        let head = head_for(Kind::PutFragment, (fragment, Epoch::OF_FRAGMENTS), blocks, flags::FILL);
+        self.ask(None, data.map_or_else(|| without_data(head), |data| data.into_frame(head, LeaseId(0))));
+    }
+
+    /// Writes blocks of a new base's fragment.
+    pub fn put_sealed(&mut self, at: SocketAddr, fragment: ChunkId, blocks: &Range<u32>, data: Blocks, uses_reserve: bool) {
+        let reserve = if uses_reserve { flags::FILL } else { 0 };
         let head = head_for(Kind::PutFragment, (fragment, Epoch::OF_FRAGMENTS), blocks, reserve);
-        let sealed_bytes = if at.is_some() { u64::from(head.length_bytes) } else { 0 };
-        self.bytes += sealed_bytes;
-        self.tools.calls.stats.sealed_bytes += sealed_bytes;
-        self.ask(at, data.map_or_else(|| without_data(head), |data| data.into_frame(head, LeaseId(0))));
+        self.bytes += u64::from(head.length_bytes);
+        self.tools.calls.stats.sealed_bytes += u64::from(head.length_bytes);
+        self.ask(Some(at), data.into_frame(head, LeaseId(0)));
     }
 }
 
@@ -193,6 +203,7 @@ pub(super) fn within(piece: &Range<u32>, run: &Range<usize>) -> Range<u32> {
 enum Work {
     Seal(Seal),
     Convert(Convert),
+    SharingThaw(Box<SharingThaw>),
     Rebase(Box<Rebase>),
     Rebuild(Rebuild),
 }
@@ -202,6 +213,7 @@ impl Work {
         match self {
             Work::Seal(seal) => ("seal", seal.awaited()),
             Work::Convert(convert) => (convert.name(), convert.awaited()),
+            Work::SharingThaw(thaw) => ("thaw", thaw.awaited()),
             Work::Rebase(rebase) => ("rebase", rebase.awaited()),
             Work::Rebuild(rebuild) => ("rebuild", rebuild.awaited()),
         }
@@ -216,6 +228,7 @@ impl Work {
             (Next::End(JobEnd::Counted(found)), Work::Convert(convert)) if convert.has_goal() => {
                 *if found.base.is_some() { &mut stats.attaches } else { &mut stats.thaws } += 1
             }
+            (Next::End(JobEnd::Counted(_)), Work::SharingThaw(_)) => stats.thaws += 1,
             (Next::End(JobEnd::Counted(_)), Work::Rebase(_)) => stats.rebases += 1,
             _ => {}
         }
@@ -272,11 +285,14 @@ impl Jobs {
         let work = match conversion {
             _ if !epoch.may_have_base() => None,
             Conversion::Seal { base, encoding, places, min_blocks } => {
-                Seal::new(base, encoding, places, min_blocks, None).map(Work::Seal)
+                Seal::new(SealOrder::plain(base, encoding, places, min_blocks)).map(Work::Seal)
             }
             Conversion::SealCompressed { base, encoding, places, min_blocks, compression } => {
-                Seal::new(base, encoding, places, min_blocks, Some(compression)).map(Work::Seal)
+                let plain = SealOrder::plain(base, encoding, places, min_blocks);
+                Seal::new(SealOrder { compression: Some(compression), ..plain }).map(Work::Seal)
             }
+            Conversion::SealAsOrdered(order) => Seal::new(*order).map(Work::Seal),
+            Conversion::ThawShared(thaw) => SharingThaw::new(*thaw).map(Box::new).map(Work::SharingThaw),
             Conversion::Attach(placed) => Convert::attach(placed).map(Work::Convert),
             Conversion::Thaw(placed) => Convert::thaw(placed).map(Work::Convert),
             Conversion::Measure => Some(Work::Convert(Convert::measure())),
@@ -341,7 +357,7 @@ impl Jobs {
         if let Some(job) = self
             .by_subject
             .get_mut(&chunk)
-            .filter(|job| matches!(job.work, Work::Convert(_) | Work::Rebase(_)))
+            .filter(|job| matches!(job.work, Work::Convert(_) | Work::SharingThaw(_) | Work::Rebase(_)))
         {
             job.paused_until = now.after(FORK_PAUSE);
         }
@@ -414,6 +430,7 @@ impl Jobs {
             let next = match &mut job.work {
                 Work::Seal(seal) => seal.step(&mut step, answers),
                 Work::Convert(convert) => convert.step(&mut step, answers),
+                Work::SharingThaw(thaw) => thaw.step(&mut step, answers),
                 Work::Rebase(rebase) => rebase.step(&mut step, answers),
                 Work::Rebuild(rebuild) => rebuild.step(&mut step, answers),
             };

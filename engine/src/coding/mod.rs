@@ -8,7 +8,7 @@
 //! | `reads` | clients' reads that may need the base |
 //! | `bases`, `table` | where the fragments of a chunk are, and the checksums of their blocks |
 //! | `gather` | reads of a fragment, decoded from the others if need be |
-//! | `jobs`, `pace` | what the master has ordered: `seal`, `convert`, `rebase` and `rebuild`; their share of the time |
+//! | `jobs`, `pace` | what the master has ordered: `seal`, `convert`, `share`, `rebase` and `rebuild`; their share of the time |
 //!
 //! Invariants:
 //! - a block reads as the overlay's; if that is a hole, as the base's if it is visible; else as zeros;
@@ -26,6 +26,7 @@ mod reads;
 mod rebase;
 mod rebuild;
 mod seal;
+mod share;
 mod stats;
 mod table;
 

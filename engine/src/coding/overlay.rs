@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::coding::{Base, BlockSet, HEADER_BLOCK, VISIBLE_BLOCK};
+use wire::extents::Listing;
 use wire::{BlockCrc, ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Status, flags};
 
 /// A request that waits for longer is answered with Busy.
@@ -40,6 +41,8 @@ pub(super) enum Op {
     Read(Waiter, Frame),
     /// A job's write or discard of blocks that it has looked at.
     Change(Waiter, Frame),
+    /// A job's offer of a related clone's extents, which it has looked at. Those that were touched since are left out.
+    Share(Waiter, Box<Listing>),
     /// Blocks that were touched since the job has looked at them don't become visible.
     Attach(Waiter, Layer),
     /// An attach in the place of another base. The set has the blocks for which the new one has data. Visible ones among them
@@ -54,6 +57,7 @@ impl Op {
             Op::Client(conn, frame) => calls.refuse(conn, &frame.head, status),
             Op::Read(waiter, _)
             | Op::Change(waiter, _)
+            | Op::Share(waiter, _)
             | Op::Attach(waiter, _)
             | Op::Switch(waiter, ..)
             | Op::Detach(waiter) => calls.answer(waiter, Err(status)),
@@ -234,7 +238,8 @@ impl Overlay {
         let range = |frame: &Frame| blocks_of(frame).expect("a job stays within the chunk's data");
         match (op, &mut self.touched) {
             (Op::Read(waiter, frame), touched) => {
-                let touched = touched.get_or_insert_default();
+                // This record may have replaced one that knew of writes to blocks which the job has looked at before.
+                let touched = touched.get_or_insert_with(|| BlockSet(vec![u8::MAX; wire::BLOCK_BYTES]));
                 if !frame.head.has(flags::EXTENTS) {
                     touched.remove(&range(&frame));
                 }
@@ -247,6 +252,13 @@ impl Overlay {
                     true => calls.answer(waiter, Err(TOUCHED)),
                     false => calls.ask_here(waiter, frame),
                 }
+            }
+            (Op::Share(waiter, mut offer), Some(touched)) => {
+                let pairs = offer.extents.iter_mut().zip(touched.extents());
+                pairs.filter(|(_, touched)| *touched != 0).for_each(|(extent, _)| extent.same_as = 0);
+                let meta = DataMeta { crcs: offer.encode(), ..DataMeta::default() };
+                let head = head_for(Kind::Share, self.id, &(0..1), 0);
+                calls.ask_here(waiter, Frame::data(head, &meta, shards::Buf::empty()));
             }
             (op @ Op::Attach(..), _) if matches!(self.header, Header::Known(Some(_))) => {
                 op.refuse(calls, Status::Exists)

@@ -162,7 +162,7 @@ impl Rebuild {
         bad.iter_mut().zip(&blocks.crcs).for_each(|(is_bad, crc)| *is_bad &= *crc != BlockCrc::GONE);
         for is_hole in [false, true] {
             for run in runs(bad.len(), &|nth| bad[nth] && (blocks.crcs[nth] == BlockCrc::HOLE) == is_hole) {
-                step.put(None, id, &within(&piece, &run), (!is_hole).then(|| blocks.slice(&run)));
+                step.put(id, &within(&piece, &run), (!is_hole).then(|| blocks.slice(&run)));
             }
         }
         Stage::Written(bad)

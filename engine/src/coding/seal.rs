@@ -11,7 +11,7 @@ use super::table::Table;
 use erasure::Code;
 use shards::{BLOCK_BYTES, Buf, BufMut};
 use std::ops::Range;
-use wire::coding::{Base, BlockSet, Compression, Encoding, Geometry, HEADER_BLOCK, JobEnd, Packer, Place};
+use wire::coding::{Base, BlockSet, Encoding, Geometry, HEADER_BLOCK, JobEnd, Packer, Place, SealOrder};
 use wire::{BlockCrc, ChunkId, Status};
 
 enum Stage {
@@ -33,6 +33,8 @@ pub(super) struct Seal {
     base: ChunkId,
     places: Vec<Place>,
     min_blocks: u32,
+    must_beat_replicas: Option<u8>,
+    uses_reserve: bool,
     code: Code,
     /// Of one block until the chunk is listed.
     geometry: Geometry,
@@ -47,19 +49,16 @@ pub(super) struct Seal {
 }
 
 impl Seal {
-    pub fn new(
-        base: ChunkId,
-        encoding: Encoding,
-        places: Vec<Place>,
-        min_blocks: u32,
-        compression: Option<Compression>,
-    ) -> Option<Seal> {
+    pub fn new(order: SealOrder) -> Option<Seal> {
+        let SealOrder { base, encoding, places, min_blocks, compression, must_beat_replicas, uses_reserve } = order;
         let is_valid = Encoding::ALL.contains(&encoding) && places.len() == encoding.fragments();
         (is_valid && (1..u64::MAX / 2).contains(&base.0)).then(|| Seal {
             base,
             crcs: vec![Vec::new(); places.len()],
             places,
             min_blocks,
+            must_beat_replicas,
+            uses_reserve,
             code: Code::new(encoding.data.into(), encoding.parity.into()),
             geometry: Geometry::new(encoding, 1).with_compression(compression),
             held: BlockSet::default(),
@@ -115,8 +114,11 @@ impl Seal {
                 let Some(last) = last.filter(|_| self.held.count() >= self.min_blocks) else {
                     return Ok(Next::End(JobEnd::TooSmall));
                 };
-                self.geometry = Geometry::new(self.geometry.encoding, last + 1)
-                    .with_compression(self.geometry.compression());
+                let geometry = Geometry::new(self.geometry.encoding, last + 1);
+                if self.must_beat_replicas.is_some_and(|replicas| !saves_space(geometry, &self.held, replicas)) {
+                    return Ok(Next::End(JobEnd::TooSmall));
+                }
+                self.geometry = geometry.with_compression(self.geometry.compression());
                 self.packer = Packer::new(self.geometry).map(Box::new);
                 Stage::Read
             }
@@ -124,7 +126,7 @@ impl Seal {
                 let packing = self.packer.take().map(|packer| packer.finish());
                 let table = Table::new(self.geometry, std::mem::take(&mut self.crcs), packing);
                 for (fragment, place) in self.fragments() {
-                    step.put(Some(place.addr), fragment, &self.piece(), Some(table.to_blocks()));
+                    step.put_sealed(place.addr, fragment, &self.piece(), table.to_blocks(), self.uses_reserve);
                 }
                 Stage::TableWritten(table)
             }
@@ -238,7 +240,7 @@ impl Seal {
         }
         for ((fragment, place), blocks) in self.fragments().zip(&fragments) {
             for run in runs(count, &|nth| blocks.crcs[nth] != BlockCrc::HOLE) {
-                step.put(Some(place.addr), fragment, &within(&piece, &run), Some(blocks.slice(&run)));
+                step.put_sealed(place.addr, fragment, &within(&piece, &run), blocks.slice(&run), self.uses_reserve);
             }
         }
         self.crcs.iter_mut().zip(&fragments).for_each(|(crcs, blocks)| crcs.extend_from_slice(&blocks.crcs));
@@ -280,6 +282,13 @@ impl Seal {
             digests: table.digests(),
         }
     }
+}
+
+/// Whether a base, with the header in each replica, saves a sixteenth of the replicas' space. The master thaws only a chunk that
+/// costs more than replicas, so small changes of its data can't send it to and fro.
+fn saves_space(geometry: Geometry, held: &BlockSet, replicas: u8) -> bool {
+    let (replicas, data) = (u32::from(replicas), held.extents().filter(|blocks| *blocks != 0).count() as u32);
+    16 * (geometry.stored_extents(held) + replicas) <= 15 * replicas * data
 }
 
 /// With holes up to `count` blocks.

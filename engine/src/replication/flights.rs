@@ -7,6 +7,7 @@
 
 use super::outbox::{Outbox, PrimaryStep, Purpose};
 use super::request::ClientRequest;
+use super::sharing::Taking;
 use super::slow::Times;
 use crate::handle::ChunkHandle;
 use crate::ranges::overlaps;
@@ -41,6 +42,8 @@ pub(super) enum Cargo {
         to: Peers,
         reason: CopyReason,
     },
+    /// Extents of a related clone, for all replicas.
+    Share(Box<Taking>),
     /// It changes no data, and only records its sequence on all replicas.
     NoOp,
 }
@@ -217,6 +220,7 @@ impl Flights {
     pub fn into_requests(self) -> impl Iterator<Item = ClientRequest> {
         self.in_order.into_iter().filter_map(|(_, flight)| match flight.cargo {
             Cargo::Client(write) => Some(write.request),
+            Cargo::Share(taking) => Some(taking.request),
             Cargo::Copy { .. } | Cargo::NoOp => None,
         })
     }

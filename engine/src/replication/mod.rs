@@ -362,6 +362,7 @@ impl Replication {
                 fragments::on_request(cx, conn, frame)
             }
             Kind::Write | Kind::Read | Kind::Discard => on_client(cx, chunks, conn, frame),
+            Kind::Share if conn == crate::coding::OWN => on_client(cx, chunks, conn, frame),
             Kind::Forward | Kind::ForwardDiscard | Kind::NoOp | Kind::Share => {
                 self.follower.on_forward(cx, chunks, conn, frame)
             }

@@ -136,6 +136,10 @@ pub(super) enum PrimaryStep {
         give_up: bool,
         began: Timestamp,
     },
+    /// Taking the extents that a thaw offers.
+    TakeExtents {
+        sequence: u64,
+    },
     /// Finding the extents to offer to a learner.
     ListExtents {
         sequence: u64,

@@ -20,6 +20,7 @@ use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
 use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
+use super::sharing::Taking;
 use super::slow::Times;
 use super::version::{LossPolicy, SyncState, Verdict, version_of};
 use super::{BLOCK, acknowledged, copy, sharing, status_of};
@@ -511,6 +512,29 @@ impl Primary {
         match request.body {
             Body::Read | Body::List(_) => self.start_read(cx, request),
             Body::Discard | Body::Write { .. } => self.start_write(cx, request),
+            Body::Share(_) => self.start_share(cx, request),
+        }
+    }
+
+    /// A learner may lack the related clone only because that is copied next, so the thaw waits for the backfill.
+    #[cold]
+    fn start_share(&mut self, cx: &mut Context, request: ClientRequest) {
+        if !self.backfill.is_done() {
+            return request.answer(cx.out, Status::Busy);
+        }
+        self.mark_busy(cx);
+        Taking::start(cx, &self.set, &mut self.flights, request);
+    }
+
+    /// Ends the taking of extents, if there is one, when every replica has them or their copies.
+    #[cold]
+    fn advance_share(&mut self, cx: &mut Context) {
+        if self.is_active()
+            && let Some(request) = Taking::advance(cx, &self.set, &mut self.flights)
+        {
+            request.answer(cx.out, Status::Ok);
+            copy::start_no_op(cx, &self.set, &mut self.flights, &self.backfill);
+            self.pump(cx);
         }
     }
 
@@ -776,7 +800,11 @@ impl Primary {
                 self.copy_met_damage(cx, sequence, &error)
             }
             // A member was lost meanwhile, so the next activation lists them again.
-            (PrimaryStep::ListExtents { .. }, _) if !self.is_active() => {}
+            (PrimaryStep::ListExtents { .. } | PrimaryStep::TakeExtents { .. }, _) if !self.is_active() => {}
+            (PrimaryStep::TakeExtents { sequence }, taken) => {
+                Taking::offer(cx, &self.set, &mut self.flights, sequence, taken);
+                self.advance_share(cx);
+            }
             (PrimaryStep::ListExtents { sequence }, listed) => {
                 sharing::send(cx, &self.set, &mut self.flights, sequence, listed);
                 self.pump(cx);
@@ -858,12 +886,16 @@ impl Primary {
         }
     }
 
-    /// A learner has answered an offer of shared extents.
+    /// A peer has answered an offer of shared extents.
     pub fn on_shared(&mut self, cx: &mut Context, from: SocketAddr, answer: &Frame) {
-        if self.flights.of_forward(answer.head.request).is_some() {
-            self.backfill.skip(from, &sharing::taken(answer));
-            self.on_stored(cx, from, &answer.head);
+        let Some((_, flight)) = self.flights.of_forward(answer.head.request) else { return };
+        if let Cargo::Share(taking) = &mut flight.cargo {
+            taking.answered(from, &sharing::taken(answer));
+            flight.has_stored(from);
+            return self.advance_share(cx);
         }
+        self.backfill.skip(from, &sharing::taken(answer));
+        self.on_stored(cx, from, &answer.head);
     }
 
     /// Completes a write if all members have stored it.
@@ -903,8 +935,9 @@ impl Primary {
             Cargo::Client(write) => {
                 self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
-
-            Cargo::Copy { .. } | Cargo::NoOp => {}
+            Cargo::Copy { .. } => self.advance_share(cx),
+            Cargo::Share(_) => unreachable!("a taking of extents ends by its own rules"),
+            Cargo::NoOp => {}
         }
         cx.spare_flights.keep(flight);
         match failed {

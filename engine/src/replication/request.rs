@@ -42,6 +42,8 @@ pub(super) enum Body {
     /// The extents of the chunk, compared with those of these related clones.
     List(Vec<Version>),
     Discard,
+    /// A thaw's offer of a related clone's extents.
+    Share(Box<Listing>),
     Write {
         payload: Buf,
         crcs: BlockCrcs,
@@ -76,6 +78,10 @@ impl ClientRequest {
             }
             Kind::Read => Body::Read,
             Kind::Discard => Body::Discard,
+            Kind::Share => {
+                blocks = EVERYTHING;
+                Body::Share(Box::new(Listing::decode(&meta.crcs).map_err(|_| Status::BadRequest)?))
+            }
             _ if meta.crcs.contains(&BlockCrc::GONE) => return Err(Status::BadRequest),
             _ if first_mismatch(&payload, &meta.crcs).is_some() => return Err(Status::Checksum),
             _ => Body::Write { payload, crcs: meta.crcs },
@@ -111,7 +117,7 @@ impl ClientRequest {
                 (Kind::Forward, payload.clone(), collect_crcs(crcs.iter().copied()))
             }
             Body::Discard => (Kind::ForwardDiscard, Buf::empty(), BlockCrcs::new()),
-            Body::Read | Body::List(_) => unreachable!("a read is forwarded"),
+            Body::Read | Body::List(_) | Body::Share(_) => unreachable!("only writes are forwarded"),
         };
         let mut head = head_for(kind, forward, set, &self.blocks);
         (head.trace, head.flags) = (self.head.trace, self.head.flags & flags::TRACE);

@@ -2,25 +2,30 @@
 //! lists the extents that the chunk shares with related clones which the learner has too. The learner takes them from its own
 //! related clones, and only the rest is copied.
 //!
+//! A thaw makes all replicas take extents in the same way ([`Taking`]).
+//!
 //! Invariants:
 //! - an offer is a flight over the whole chunk, so no write comes between the listing and its effect on the learner;
 //! - a replica that knows of damage neither offers, shares nor takes extents: a copy would replace the damage, and sharing spread it.
 
 use super::backfill::EVERYTHING;
 use super::context::Context;
+use super::copy::{self, COPIES_AT_ONCE};
 use super::flights::{Cargo, CopyReason, Flight, Flights, Peers};
 use super::outbox::{PrimaryStep, Purpose};
-use super::request::head_for;
+use super::repair::PIECE_BLOCKS;
+use super::request::{Body, ClientRequest, head_for};
 use super::set::ReplicaSet;
 use super::status_of;
 use crate::ranges::merged;
 use crate::store::{Done, EXTENT_BLOCKS, StoreError, WriteVersion};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::extents::{Listing, MAX_RELATED_CLONES, Version};
-use wire::{ChunkId, DataMeta, Frame, Head, Kind, Sequence, Status, flags};
+use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, Sequence, Status, flags};
 
 /// An offer that is yet to be made.
 pub(super) struct Offer {
@@ -61,14 +66,105 @@ pub(super) fn send(
     };
     let flight = flights.get_mut(sequence);
     let Cargo::Copy { to, .. } = &flight.cargo else { unreachable!("an offer is a copy") };
+    let to = to.clone();
+    send_to(cx, set, flights, sequence, &listing, to);
+}
+
+fn send_to(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, sequence: u64, offer: &Listing, to: Peers) {
+    let flight = flights.get_mut(sequence);
     let head = Head { flags: flags::FILL, ..head_for(Kind::Share, flight.forward, set, &EVERYTHING) };
-    let meta = DataMeta { sequence: Sequence(sequence), crcs: listing.encode(), ..DataMeta::default() };
-    cx.out.send(to[0], Frame::data(head, &meta, Buf::empty()));
-    (flight.awaits_store, flight.waiting) = (false, to.clone());
+    let meta = DataMeta { sequence: Sequence(sequence), crcs: offer.encode(), ..DataMeta::default() };
+    to.iter().for_each(|peer| cx.out.send(*peer, Frame::data(head, &meta, Buf::empty())));
+    (flight.awaits_store, flight.waiting) = (false, to);
     flights.progressed_at = cx.io.now();
 }
 
-/// A learner has got an offer.
+/// A thaw's offer at the primary. The local store takes what it can, the secondaries are offered just that, and each gets a copy
+/// of what it could not take. Taken extents are in the tail, and the flight holds the watermark back until all replicas have
+/// them, so an activation in between makes the replicas equal again.
+pub(super) struct Taking {
+    pub request: ClientRequest,
+    /// The blocks with data that the local store has taken.
+    taken: Vec<Range<u32>>,
+    /// Those that a secondary has not, and whose copy has not begun.
+    missing: Vec<(SocketAddr, Range<u32>)>,
+}
+
+impl Taking {
+    /// [`Taking::offer`] follows.
+    pub fn start(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, request: ClientRequest) {
+        assert!(flights.values().all(|flight| flight.blocks.is_empty()), "extents are taken while they are written");
+        let Body::Share(offer) = &request.body else { unreachable!("only a thaw offers extents") };
+        let offer = Listing::clone(offer);
+        let mut involved = offer.related_clones.iter().map(|related| related.chunk).chain([set.chunk]);
+        if involved.any(|chunk| cx.verify.is_damaged(chunk)) {
+            return request.answer(cx.out, Status::Damaged);
+        }
+        marked(&offer).iter().for_each(|blocks| cx.note_write(set.chunk, set.epoch, blocks));
+        let sequence = flights.start(Flight {
+            forward: cx.out.next_forward(),
+            blocks: EVERYTHING,
+            cargo: Cargo::Share(Box::new(Taking { request, taken: Vec::new(), missing: Vec::new() })),
+            awaits_store: true,
+            waiting: Peers::new(),
+            failed: None,
+        });
+        let version = partial_version(set.epoch, Sequence(sequence));
+        let ticket = flights.ticket(cx.out, set.chunk, PrimaryStep::TakeExtents { sequence });
+        cx.store.share(cx.io, ticket, set.chunk, version, offer);
+    }
+
+    /// The local store has answered. If it has failed, it has taken nothing, and the thaw's copy meets the same error.
+    pub fn offer(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, sequence: u64, taken: Result<Done, StoreError>) {
+        let flight = flights.get_mut(sequence);
+        let (Cargo::Share(taking), Ok(Done::Extents(taken))) = (&mut flight.cargo, taken) else {
+            flight.awaits_store = false;
+            return;
+        };
+        let extents = (0..).step_by(EXTENT_BLOCKS as usize).zip(&taken.extents).filter(|(_, extent)| extent.same_as != 0);
+        let blocks = extents.flat_map(|(first, extent)| {
+            (0..EXTENT_BLOCKS).filter(|nth| extent.blocks >> nth & 1 == 1).map(move |nth| first + nth..first + nth + 1)
+        });
+        taking.taken = merged(blocks.collect());
+        let to = if taking.taken.is_empty() { Peers::new() } else { set.peers(cx.rules.me) };
+        send_to(cx, set, flights, sequence, &taken, to);
+    }
+
+    /// A secondary has taken these extents.
+    pub fn answered(&mut self, from: SocketAddr, has: &[Range<u32>]) {
+        let lacks = |block: &u32| !has.iter().any(|blocks| blocks.contains(block)) && !on(Mutant::ThawTrustsAllReplicas);
+        for block in self.taken.iter().cloned().flatten().filter(lacks) {
+            match self.missing.last_mut() {
+                Some((peer, run)) if (*peer, run.end) == (from, block) && block % PIECE_BLOCKS != 0 => run.end += 1,
+                _ => self.missing.push((from, block..block + 1)),
+            }
+        }
+    }
+
+    /// Starts the next copies. Returns the request, and ends its flight, once nothing is left to do.
+    pub fn advance(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights) -> Option<ClientRequest> {
+        let (sequence, _) = flights.iter().find(|(_, flight)| matches!(flight.cargo, Cargo::Share(_)))?;
+        let copies = flights.values().filter(|flight| matches!(flight.cargo, Cargo::Copy { .. })).count();
+        let Flight { cargo: Cargo::Share(taking), awaits_store, waiting, .. } = flights.get_mut(sequence) else {
+            unreachable!("just seen")
+        };
+        if !*awaits_store && waiting.is_empty() && taking.missing.is_empty() && copies == 0 {
+            let Cargo::Share(taking) = flights.remove(sequence).cargo else { unreachable!("just seen") };
+            return Some(taking.request);
+        }
+        let count = taking.missing.len().min(COPIES_AT_ONCE.saturating_sub(copies));
+        for (peer, blocks) in taking.missing.drain(..count).collect::<Vec<_>>() {
+            copy::start(cx, set, flights, blocks, smallvec![peer], CopyReason::Reconcile);
+        }
+        None
+    }
+}
+
+fn partial_version(epoch: Epoch, sequence: Sequence) -> WriteVersion {
+    WriteVersion { epoch, sequence, is_partial: true, ..WriteVersion::default() }
+}
+
+/// A learner or secondary has got an offer.
 pub(super) fn on_offer(cx: &mut Context, conn: ConnId, head: Head, meta: &DataMeta) {
     let Ok(mut offer) = Listing::decode(&meta.crcs) else {
         return cx.out.reply(conn, &head, Kind::Stored, Status::BadRequest);
@@ -82,12 +178,7 @@ pub(super) fn on_offer(cx: &mut Context, conn: ConnId, head: Head, meta: &DataMe
         return answer(cx, conn, head, Ok(Done::Extents(Box::new(offer))));
     }
     cx.note_write(head.chunk, head.epoch, &EVERYTHING);
-    let version = WriteVersion {
-        epoch: head.epoch,
-        sequence: meta.sequence,
-        is_partial: true,
-        ..WriteVersion::default()
-    };
+    let version = partial_version(head.epoch, meta.sequence);
     cx.store.share(cx.io, cx.out.ticket(Purpose::Share { conn, head }), head.chunk, version, offer);
 }
 
@@ -100,10 +191,14 @@ pub(super) fn answer(cx: &mut Context, conn: ConnId, head: Head, result: Result<
     cx.out.send_reply(conn, Frame::data(head.reply(Kind::Shared, Status::Ok), &meta, Buf::empty()));
 }
 
-/// The blocks that a learner has taken, according to its answer. After a malformed one, everything is copied.
+/// The blocks that a peer has taken, according to its answer. After a malformed one, everything is copied.
 pub(super) fn taken(answer: &Frame) -> Vec<Range<u32>> {
     let listing =
         DataMeta::decode(&answer.meta).and_then(|meta| Listing::decode(&meta.crcs)).unwrap_or_default();
+    marked(&listing)
+}
+
+fn marked(listing: &Listing) -> Vec<Range<u32>> {
     let taken = (0..).zip(&listing.extents).filter(|(_, extent)| extent.same_as != 0);
     merged(taken.map(|(nth, _)| nth * EXTENT_BLOCKS..(nth + 1) * EXTENT_BLOCKS).collect())
 }

@@ -50,10 +50,6 @@ fn crcs_of(chunk: &Chunk, nth: u32) -> Option<Crcs> {
     Some(crcs)
 }
 
-fn digest(crcs: &Crcs) -> u32 {
-    wire::crc(crcs.map(|crc| crc.0.to_le_bytes()).as_flattened())
-}
-
 /// The place and checksums of an extent whose contents are all in that place, and none of them known to be lost.
 fn at_rest(chunk: &Chunk, nth: u32) -> Option<(Place, Crcs)> {
     let crcs = crcs_of(chunk, nth)?;
@@ -78,9 +74,9 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut related_clones: Vec<Version>)
         related_clones.iter().map(|related| parts.chunks.get(related.chunk)).collect();
     let describe = |nth: u32| {
         let Some(crcs) = crcs_of(chunk, nth) else { return Extent { blocks: u16::MAX, ..Extent::default() } };
-        let blocks = crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE));
+        let extent = Extent::of(&crcs);
         let Some(place) = place_at_rest(chunk, nth, &crcs) else {
-            return Extent { blocks, ..Extent::default() };
+            return Extent { digest: 0, ..extent };
         };
         let is_same = |other: &Option<&Chunk>| {
             other.and_then(|other| committed(other, nth)).is_some_and(|(theirs, their_crcs)| {
@@ -89,7 +85,7 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut related_clones: Vec<Version>)
         };
         let same_as = others.iter().rev().fold(0, |mask, other| mask << 1 | u8::from(is_same(other)));
         let is_shared = chunk.shares_page_of(nth) || parts.space.owners(place.extent) > 1;
-        Extent { blocks, same_as, is_shared, digest: digest(&crcs) }
+        Extent { same_as, is_shared, ..extent }
     };
     let mut extents = Vec::new();
     for number in bits(chunk.exists | chunk.awaited) {
@@ -121,7 +117,7 @@ fn shareable(
     let is_written = source.locks.any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
     let (place, crcs) = committed(source, nth).filter(|_| is_same_version && !is_written)?;
     let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
-    (digest(&crcs) == offered.digest && can_share).then_some((place, crcs))
+    (Extent::of(&crcs).digest == offered.digest && can_share).then_some((place, crcs))
 }
 
 /// Makes the chunk `id` name the offered extents of its related clones. Leaves only those marked in the offer that it took.

@@ -253,6 +253,16 @@ pub enum Mutant {
     FreeOldBaseEarly,
     /// An overdue rebase gets no share of the disks' time.
     RebasesOnlyTrickle,
+    /// A chunk whose encoding has changed is thawed, and sealed again.
+    RecodeByThaw,
+    /// Each chunk of a line gets its own copy of the base when it is thawed.
+    ThawSharesNothing,
+    /// A replica that could not take the extents of a related clone gets no copy of them.
+    ThawTrustsAllReplicas,
+    /// Seals, rebases and thaws begin whatever space they will need.
+    JobsReserveNothing,
+    /// No rebase may use the reserve of a full chunk server.
+    RebaseLacksReserve,
     /// Blocks of a fragment are not compared with the table of the base.
     TrustAnyFragment,
     /// The blocks of a compressed group that can't be unpacked are returned as zeros.

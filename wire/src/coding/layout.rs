@@ -5,7 +5,7 @@
 //! every fragment: the CRCs of all those blocks, fragment by fragment, as little-endian words; then the
 //! [`Packing`](super::Packing) of a compressed base; then zeros.
 
-use super::{Compression, GROUP_BLOCKS};
+use super::{BlockSet, Compression, GROUP_BLOCKS};
 use crate::{BLOCK_BYTES, BlockCrc, ChunkId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -134,6 +134,21 @@ impl Geometry {
         Span { fragment: fragment as usize, blocks: first..first + count }
     }
 
+    /// The extents of all fragments for a chunk that holds these blocks, without compression. Parity is as long as the
+    /// longest data beside it, so scattered data costs up to one copy more than the code has parity.
+    pub fn stored_extents(&self, held: &BlockSet) -> u32 {
+        let (table, parity) = (self.table(), usize::from(self.encoding.data)..self.encoding.fragments());
+        let of_parity = parity.fold(0, |mask, fragment| mask | 1 << fragment);
+        // For each extent of the fragments, a bit for each fragment that has it.
+        let mut rows = vec![0u32; table.end.div_ceil(EXTENT_BLOCKS) as usize];
+        for block in (0..self.blocks).filter(|block| held.contains(*block)) {
+            let Span { fragment, blocks } = self.locate(&(block..block + 1));
+            rows[(blocks.start / EXTENT_BLOCKS) as usize] |= 1 << fragment | of_parity;
+        }
+        rows[(table.start / EXTENT_BLOCKS) as usize..].fill((1 << self.encoding.fragments()) - 1);
+        rows.iter().map(|fragments| fragments.count_ones()).sum()
+    }
+
     /// The block of the chunk that this block of a data fragment holds.
     pub fn block_at(&self, fragment: usize, block: u32) -> u32 {
         let (row, in_cell) = (block / self.cell(), block % self.cell());
@@ -198,6 +213,17 @@ mod tests {
         let geometry = Geometry::new(Encoding { data: 4, parity: 2 }, 16384);
         assert_eq!((geometry.cell_blocks, geometry.table()), (256, 4096..4120));
         assert_eq!(geometry.locate(&(1290..1600)), Span { fragment: 1, blocks: 266..512 });
+    }
+
+    #[test]
+    fn thin_data_gets_as_much_parity_as_full_rows() {
+        let geometry = Geometry::new(Encoding { data: 4, parity: 2 }, 16384);
+        let stored = |blocks: Range<u32>| {
+            let mut held = BlockSet::default();
+            held.insert(&blocks);
+            geometry.stored_extents(&held)
+        };
+        assert_eq!([0..16384, 0..1024, 256..512].map(stored), [1536 + 12, 96 + 12, 48 + 12]);
     }
 
     #[test]

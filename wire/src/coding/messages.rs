@@ -2,7 +2,7 @@
 
 use super::{Base, BlockSet, CodedChunk, CodingStat, Compression, Encoding, Packing, SpaceCost};
 use crate::cs_api::ChunkSet;
-use crate::{ChunkId, CsId, FileId, Sequence};
+use crate::{ChunkId, CsId, Feature, FeatureLevel, FileId, Sequence};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -89,18 +89,51 @@ pub enum Conversion {
     },
     /// Copy the blocks that are read from the old base and differ in the new one. Then attach to the new one.
     Rebase(Box<BaseChange>),
+
+    /// In the place of `Seal` and `SealCompressed`.
+    SealAsOrdered(Box<SealOrder>),
+    /// Like `Thaw`, but share the extents that a related clone has already.
+    ThawShared(Box<SharedThaw>),
 }
 
-impl Conversion {
-    /// Makes a seal compress its base.
-    pub fn with_compression(self, compression: Option<Compression>) -> Conversion {
-        match (self, compression) {
-            (Conversion::Seal { base, encoding, places, min_blocks }, Some(compression)) => {
-                Conversion::SealCompressed { base, encoding, places, min_blocks, compression }
-            }
-            (other, _) => other,
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct SealOrder {
+    pub base: ChunkId,
+    pub encoding: Encoding,
+    pub places: Vec<Place>,
+    pub min_blocks: u32,
+    pub compression: Option<Compression>,
+    /// The chunk is too small unless its base, uncompressed, takes clearly less space than so many replicas.
+    pub must_beat_replicas: Option<u8>,
+    /// The fragments may take from [the servers' reserve](crate::extents::reserved_extents).
+    pub uses_reserve: bool,
+}
+
+impl SealOrder {
+    /// The message for a cluster of this level.
+    pub fn at_level(self, level: FeatureLevel) -> Conversion {
+        if level.has(Feature::ThriftyCoding) {
+            return Conversion::SealAsOrdered(Box::new(self));
+        }
+        let SealOrder { base, encoding, places, min_blocks, .. } = self;
+        match self.compression {
+            Some(compression) => Conversion::SealCompressed { base, encoding, places, min_blocks, compression },
+            None => Conversion::Seal { base, encoding, places, min_blocks },
         }
     }
+
+    /// Without compression, and with no condition but the least data.
+    pub fn plain(base: ChunkId, encoding: Encoding, places: Vec<Place>, min_blocks: u32) -> SealOrder {
+        let (compression, must_beat_replicas) = (None, None);
+        SealOrder { base, encoding, places, min_blocks, compression, must_beat_replicas, uses_reserve: false }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct SharedThaw {
+    pub placed: PlacedBase,
+    /// A related clone that is replicated. It is a hint: a wrong one costs space, never data.
+    pub source: ChunkId,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

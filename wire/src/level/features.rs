@@ -34,6 +34,7 @@ features! {
     L10 TokenPurposes "a token with one purpose";
     L10 OpenTargetWarning "the warning about open iSCSI targets";
     L10 AutomaticTrash "the value auto";
+    L10 ThriftyCoding "a change of code without replicas, a thaw that keeps sharing, and a rebase on a full server";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";
 }

@@ -6,6 +6,7 @@
 use super::FeatureLevel;
 use crate::Kind;
 use crate::archive::{ArchiveCommand, ArchiveReply};
+use crate::coding::{CodingCommand, Conversion};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::mds_api::{ClientNote, MdsReply, MdsRequest, MirrorRequest, RightsChange, RightsRequest};
 
@@ -71,6 +72,10 @@ message_levels! {
     }
     CsReply {}
     CsCommand {
+        Self::Coding(command) if matches!(
+            **command,
+            CodingCommand::Convert { conversion: Conversion::SealAsOrdered(_) | Conversion::ThawShared(_), .. }
+        ) => L10,
         Self::Archive(command) if matches!(**command, ArchiveCommand::WriteHashed { .. }) => L10,
     }
 }

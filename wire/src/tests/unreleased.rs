@@ -24,8 +24,23 @@ fn log_hashes() -> Vec<Sample> {
     ]
 }
 
+fn conversions() -> Vec<Sample> {
+    use crate::coding::{CodingCommand, Compression, Conversion, SealOrder, SharedThaw};
+    let filler = &mut Filler::default();
+    let plain = SealOrder::plain(filler.fill(), filler.fill(), filler.fill(), filler.fill());
+    let (compression, must_beat_replicas) = (Some(Compression::Lz4), Some(3));
+    let order = SealOrder { compression, must_beat_replicas, uses_reserve: true, ..plain };
+    let thaw = Conversion::ThawShared(Box::new(SharedThaw { placed: filler.fill(), source: filler.fill() }));
+    let command = CodingCommand::Convert { job: 1, set: filler.fill(), conversion: thaw.clone() };
+    vec![
+        sample("Conversion::SealAsOrdered", Conversion::SealAsOrdered(Box::new(order))),
+        sample("Conversion::ThawShared", thaw),
+        sample("CsCommand::Coding with a shared thaw", CsCommand::Coding(Box::new(command))),
+    ]
+}
+
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), tokens(), super::mirrors::guard_samples()].concat()
+    [log_hashes(), conversions(), tokens(), super::mirrors::guard_samples()].concat()
 }
 
 fn tokens() -> Vec<Sample> {

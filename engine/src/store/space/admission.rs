@@ -14,12 +14,13 @@ use shards::{Io, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
 use wire::BLOCK_BYTES;
+use wire::extents::reserved_extents as reserve_of;
 
 /// New data is refused if less than this would stay free on the file system. Acknowledged writes must always find space
 /// in the files, even if other programs fill the file system meanwhile.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
-/// Part of the reserve for overwrites, and for writes that other replicas have already. The same amount of the capacity
-/// is reserved. Without it, a chunk on a full server could not be reconciled, and therefore not be read.
+/// Part of the reserve for overwrites, and for writes that other replicas have already. The capacity has
+/// such a reserve too. Without it, a chunk on a full server could not be reconciled, and therefore not be read.
 const OWED_BYTES: u64 = 32 << 20;
 /// How often to check the free space of the file system.
 pub const CHECK_DISK_EVERY: Duration = Duration::from_millis(100);
@@ -273,10 +274,6 @@ impl Admission {
 /// Extents of the capacity that are reserved for the purposes of [`OWED_BYTES`].
 fn owed_extents(space: &Space) -> u64 {
     reserve_of(space.extents.total().into())
-}
-
-fn reserve_of(extents: u64) -> u64 {
-    (extents / 64).min(OWED_BYTES / EXTENT_BYTES)
 }
 
 fn named_extents(space: &Space) -> u64 {

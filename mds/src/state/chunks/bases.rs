@@ -98,7 +98,7 @@ impl BaseRecord {
 /// (replicated) ──▶ Sealing ──▶ Attaching ──▶ Coded ──▶ Thawing ──▶ (replicated)
 ///      └─ to a related clone's base ────▲    └──────────────────▲
 /// ```
-/// A [`Rebase`] leads from `Coded` to `Coded`.
+/// A [`Rebase`] leads from `Coded` to `Coded`. A thaw that finds no room goes back to `Coded`.
 /// The chunk's header can name the base from `Attaching` on, until the link is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum Stage {

@@ -50,6 +50,7 @@ pub(in crate::state) enum CodedRows {
     Thaws(Vec<(ChunkId, u64)>),
     Births(Vec<(ChunkId, u64)>),
     Disks(Vec<(ChunkId, FileId)>),
+    Successors(Vec<((ChunkId, ChunkId), u32)>),
 }
 
 #[derive(Clone, Default)]
@@ -70,6 +71,9 @@ pub struct Coded {
     births: CowMap<ChunkId, u64>,
     /// The disk that each base was sealed from, from feature level 10 on. It may be gone.
     disks: CowMap<ChunkId, FileId>,
+    /// A base and one that replaces it in another encoding, with the extents in which the two may differ. From feature level
+    /// 10 on. The second may be gone.
+    successors: CowMap<(ChunkId, ChunkId), u32>,
     /// Base and chunk.
     users: CowSet<(ChunkId, ChunkId)>,
     copies: CowSet<(CsId, ChunkId)>,
@@ -105,6 +109,12 @@ impl Coded {
     /// `None` for a base from before level 10, or from before a recovery of the metadata.
     pub fn disk_of(&self, base: ChunkId) -> Option<FileId> {
         self.disks.get(&base).copied()
+    }
+
+    /// The bases in other encodings that were sealed from chunks of this one, each with the extents in which it may differ.
+    pub fn successors_of(&self, base: ChunkId) -> impl Iterator<Item = (ChunkId, &BaseRecord, u32)> {
+        let rows = self.successors.range((base, ChunkId(0))..=(base, ChunkId(u64::MAX)));
+        rows.filter_map(|((_, next), extents)| Some((*next, self.base(*next)?, *extents)))
     }
 
     /// Whether a chunk is older than the one that its base was sealed from. Its overlay then holds older data than the base.
@@ -225,6 +235,7 @@ impl Coded {
             CodedRows::Thaws(rows) => self.thaws.extend(rows),
             CodedRows::Births(rows) => self.births.extend(rows),
             CodedRows::Disks(rows) => self.disks.extend(rows),
+            CodedRows::Successors(rows) => self.successors.extend(rows),
         }
     }
 
@@ -253,6 +264,7 @@ impl Coded {
         } else {
             self.sources.remove(&id);
             self.disks.remove(&id);
+            self.forget_successors(id, |_, _| true);
         }
         left.retain(|copy| !self.copies.contains(copy));
         left
@@ -290,6 +302,18 @@ impl Coded {
 
     pub(in crate::state) fn note_disk(&mut self, base: ChunkId, disk: FileId) {
         self.disks.insert(base, disk);
+    }
+
+    pub(in crate::state) fn note_successor(&mut self, base: ChunkId, next: ChunkId, differing_extents: u32) {
+        self.forget_successors(base, |coded, earlier| coded.base(earlier).is_none());
+        self.successors.insert((base, next), differing_extents);
+    }
+
+    fn forget_successors(&mut self, base: ChunkId, is_meant: fn(&Coded, ChunkId) -> bool) {
+        let rows = self.successors.range((base, ChunkId(0))..=(base, ChunkId(u64::MAX))).map(|(key, _)| *key);
+        for key in rows.filter(|(_, next)| is_meant(self, *next)).collect::<Vec<_>>() {
+            self.successors.remove(&key);
+        }
     }
 
     pub(in crate::state) fn set_data_extents(&mut self, chunk: ChunkId, extents: Option<u32>) {
@@ -375,6 +399,10 @@ impl Coded {
             Order::Coded,
             of_map(disks, ROWS, |base, disk| (*base, *disk), |rows| block(CodedRows::Disks(rows))),
         );
+        sections.add(
+            Order::Coded,
+            of_map(self.successors.clone(), ROWS, |pair, n| (*pair, *n), |rows| block(CodedRows::Successors(rows))),
+        );
     }
 
     pub(super) fn verify(&self, records: &Table<ChunkId, ChunkRecord>, report: &mut Report) {
@@ -410,7 +438,7 @@ impl Coded {
                 "chunk {chunk}"
             );
         }
-        for base in self.sources.keys().chain(self.disks.keys()) {
+        for base in self.sources.keys().chain(self.disks.keys()).chain(self.successors.keys().map(|(base, _)| base)) {
             require!(report, self.bases.contains_key(base), "only a base has a source", "base {base}");
         }
         let mut totals = Totals::default();

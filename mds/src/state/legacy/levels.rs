@@ -142,7 +142,8 @@ stored_levels! {
     MirrorOp { L4: Set, Stage, Discard; L7: Hold; L10: Keep, SetConflict; }
     TrashOp { L4: Restore, Purge, Expire; }
     CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; L7: Lose; L9: Birth; }
-    ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; L9: Counted, Reseal, GiveUpRebase, Rebased; }
+    ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; L9: Counted, Reseal, GiveUpRebase, Rebased;
+        L10: Follow, ThawLine, GiveUpThaw; }
     FragmentStep { L5: Move, Rebuilt, Found; }
 
     // The types of messages within entries and records.
@@ -190,7 +191,7 @@ stored_levels! {
     MergePhase { L7: Pairing, Removing, Adding; }
     UsageRows { L9: Head, Open, Parts, Bytes; }
     AncestryRows { L8: Descents, Writable, Retired; }
-    CodedRows { L5: Bases, Links, Outgrown; L9: Rebases, Sources, DataExtents, Thaws, Births; L10: Disks; }
+    CodedRows { L5: Bases, Links, Outgrown; L9: Rebases, Sources, DataExtents, Thaws, Births; L10: Disks, Successors; }
     Stage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
 }
 

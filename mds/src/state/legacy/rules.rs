@@ -98,6 +98,11 @@ impl EntryRules {
         self.0 >= FeatureLevel::L9
     }
 
+    /// Whether a base remembers those that replace it in another encoding.
+    pub fn records_successors(self) -> bool {
+        self.0 >= FeatureLevel::L10
+    }
+
     /// Whether a base remembers the disk that it was sealed from.
     pub fn records_disks_of_bases(self) -> bool {
         self.0 >= FeatureLevel::L10

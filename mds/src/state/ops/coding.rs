@@ -86,6 +86,19 @@ pub enum ChunkStep {
         usage: Usage,
         data_extents: u32,
     },
+
+    // Level 10.
+    /// Begins a rebase of the chunk's [line](line_of) to a complete base that was sealed from another chunk of its base.
+    Follow {
+        base: ChunkId,
+    },
+    /// As `Thaw` of an outgrown chunk, for its whole line.
+    ThawLine,
+    /// The chunk stays coded. A job of this epoch has found that its header still names the base.
+    GiveUpThaw {
+        usage: Usage,
+        data_extents: u32,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -169,12 +182,25 @@ fn end_seal(tables: &mut Tables, chunk: ChunkId, base: ChunkId, sealed: &Option<
             enter_stage(tables, chunk, sealed.as_ref().map(|_| new_link(base, Stage::Attaching)), None)
         }
         (Some(_), None) => enter_stage(tables, chunk, Some(link), None),
-        (Some(rebase), Some(_)) => {
-            for member in line_of(tables.namespace, tables.chunks, chunk).members {
-                let link = tables.chunks.coded().base_link(member);
-                enter_stage(tables, member, link, Some(rebase));
-            }
-        }
+        (Some(rebase), Some(_)) => rebase_line(tables, chunk, rebase),
+    }
+}
+
+fn rebase_line(tables: &mut Tables, head: ChunkId, rebase: Rebase) {
+    for member in line_of(tables.namespace, tables.chunks, head).members {
+        let link = tables.chunks.coded().base_link(member);
+        enter_stage(tables, member, link, Some(rebase));
+    }
+}
+
+/// If a rebase changes the encoding, the other chunks of the old base can follow to the new one.
+fn note_successor(tables: &mut Tables, chunk: ChunkId, link: Link, to: ChunkId) {
+    let coded = tables.chunks.coded();
+    let [old, new] = [link.base, to].map(|base| coded.base(base).expect("a rebase has two bases"));
+    if old.encoding() != new.encoding() && tables.cluster.rules().records_successors() {
+        let data = old.sealed.as_ref().map_or(0, |sealed| sealed.data_extents);
+        let discarded = coded.data_extents_of(chunk).map_or(0, |left| data.saturating_sub(left));
+        tables.chunks.coded_mut().note_successor(link.base, to, data.min(link.usage.extents + discarded));
     }
 }
 
@@ -219,9 +245,24 @@ fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep, now_ms: u64
             let Some(base) = begin_base(tables, chunk, *parity, servers) else { return };
             Some(new_link(base, Stage::Sealing))
         }
-        (ChunkStep::Reseal { parity, servers }, link @ Some(Link { stage: Stage::Coded, .. })) => {
+        (ChunkStep::Reseal { parity, servers }, Some(link @ Link { stage: Stage::Coded, .. })) => {
             let Some(to) = begin_base(tables, chunk, *parity, servers) else { return };
-            return enter_stage(tables, chunk, link, Some(Rebase { to, is_given_up: false }));
+            note_successor(tables, chunk, link, to);
+            return enter_stage(tables, chunk, Some(link), Some(Rebase { to, is_given_up: false }));
+        }
+        (&ChunkStep::Follow { base }, Some(link @ Link { stage: Stage::Coded, .. }))
+            if base != link.base && tables.chunks.coded().base(base).is_some_and(|to| to.sealed.is_some()) =>
+        {
+            return rebase_line(tables, chunk, Rebase { to: base, is_given_up: false });
+        }
+        (ChunkStep::ThawLine, Some(Link { stage: Stage::Coded, .. })) => {
+            let members = line_of(tables.namespace, tables.chunks, chunk).members;
+            let thaw = ChunkStep::Thaw { is_outgrown: true };
+            return members.into_iter().for_each(|member| chunk_step(tables, member, &thaw, now_ms));
+        }
+        (&ChunkStep::GiveUpThaw { usage, data_extents }, Some(link @ Link { stage: Stage::Thawing, .. })) => {
+            tables.chunks.coded_mut().set_data_extents(chunk, Some(data_extents));
+            Some(Link { stage: Stage::Coded, usage, ..link })
         }
         (&ChunkStep::Share { base }, None)
             if tables.chunks.coded().base(base).is_some_and(|record| record.sealed.is_some()) =>

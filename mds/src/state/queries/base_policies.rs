@@ -8,7 +8,7 @@ use super::redundancy::{Wish, combined_wish, placement_policy, wish_of, wish_of_
 use crate::state::State;
 use shards::numbers::ByNumber;
 use wire::attribute::Policy;
-use wire::coding::Compression;
+use wire::coding::{Compression, Encoding};
 use wire::property::{COMPRESSION, ENCODING};
 use wire::{ChunkId, FileId, ROOT};
 
@@ -103,6 +103,11 @@ impl<'a> BasePolicies<'a> {
     pub fn wish(&mut self, chunk: ChunkId) -> Wish {
         let coded = self.state.chunks().coded();
         let base = coded.base_link(chunk).and_then(|link| coded.base(link.base)).map(|base| base.encoding());
+        self.wish_on(chunk, base)
+    }
+
+    /// The same if the chunk had a base of this encoding.
+    pub fn wish_on(&mut self, chunk: ChunkId, base: Option<Encoding>) -> Wish {
         if base.is_none() && !has_encodings(self.state) {
             return Wish::Unset;
         }

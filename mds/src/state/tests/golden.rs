@@ -351,8 +351,8 @@ fn coding_ops() -> Vec<CodingOp> {
         ChunkStep::Reseal { parity: 2, servers: vec![cs, CsId(10)] }, ChunkStep::GiveUpRebase,
         ChunkStep::Rebased { base, usage, data_extents: 10 },
     ];
-    covers!(&of_chunks, ChunkStep: Seal | Share | Measured | Thaw | Thawed | Confirm | Counted | Reseal
-        | GiveUpRebase | Rebased);
+    covers!(of_chunks.iter().chain(&steps_of_lines()), ChunkStep: Seal | Share | Measured | Thaw | Thawed | Confirm | Counted | Reseal
+        | GiveUpRebase | Rebased | Follow | ThawLine | GiveUpThaw);
     let of_fragments = [
         FragmentStep::Move { to: Some(cs) }, FragmentStep::Move { to: None },
         FragmentStep::Rebuilt { on: cs, is_damaged: true }, FragmentStep::Found { on: cs },
@@ -644,8 +644,8 @@ fn state_at_level_5() -> State {
             (ChunkId(2), Outgrown { times: 3, base }),
         ]),
     ];
-    covers!(rows.iter().chain(&rebase_rows()).chain([&disk_rows()]), CodedRows: Bases | Links | Outgrown | Rebases | Sources | DataExtents
-        | Thaws | Births | Disks);
+    covers!(rows.iter().chain(&rebase_rows()).chain([&disk_rows(), &successor_rows()]), CodedRows: Bases | Links | Outgrown | Rebases | Sources | DataExtents
+        | Thaws | Births | Disks | Successors);
     load(&mut state, rows.map(|rows| Block::Coded(Box::new(rows))));
     state
 }
@@ -668,6 +668,26 @@ fn disk_rows() -> CodedRows {
 fn the_disks_of_bases_have_their_golden_bytes() {
     let block = Block::Coded(Box::new(disk_rows()));
     check("disks-of-bases", vec![(block.stored_level(), "Coded", wire::encode!(&block).into_vec())]);
+}
+
+fn steps_of_lines() -> [ChunkStep; 3] {
+    let give_up = ChunkStep::GiveUpThaw { usage: Usage { extents: 8, base_blocks: 9 }, data_extents: 10 };
+    [ChunkStep::Follow { base: ChunkId(7) }, ChunkStep::ThawLine, give_up]
+}
+
+fn successor_rows() -> CodedRows {
+    CodedRows::Successors(vec![((ChunkId(20), ChunkId(30)), 4)])
+}
+
+#[test]
+fn the_steps_of_lines_and_the_successors_of_bases_have_their_golden_bytes() {
+    let block = Block::Coded(Box::new(successor_rows()));
+    let mut samples = vec![(block.stored_level(), "Coded", wire::encode!(&block).into_vec())];
+    for (name, step) in ["Follow", "ThawLine", "GiveUpThaw"].into_iter().zip(steps_of_lines()) {
+        let op = CodingOp::Chunk { chunk: ChunkId(5), epoch: Epoch(6), step };
+        samples.push((op.stored_level(), name, wire::encode!(&op).into_vec()));
+    }
+    check("lines", samples);
 }
 
 fn witness_place() -> crate::state::MdsPlace {
