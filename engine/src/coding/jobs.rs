@@ -186,7 +186,14 @@ impl Step<'_, '_> {
     }
 
     /// Writes blocks of a new base's fragment.
-    pub fn put_sealed(&mut self, at: SocketAddr, fragment: ChunkId, blocks: &Range<u32>, data: Blocks, uses_reserve: bool) {
+    pub fn put_sealed(
+        &mut self,
+        at: SocketAddr,
+        fragment: ChunkId,
+        blocks: &Range<u32>,
+        data: Blocks,
+        uses_reserve: bool,
+    ) {
         let reserve = if uses_reserve { flags::FILL } else { 0 };
         let head = head_for(Kind::PutFragment, (fragment, Epoch::OF_FRAGMENTS), blocks, reserve);
         self.bytes += u64::from(head.length_bytes);

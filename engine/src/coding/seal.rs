@@ -50,7 +50,8 @@ pub(super) struct Seal {
 
 impl Seal {
     pub fn new(order: SealOrder) -> Option<Seal> {
-        let SealOrder { base, encoding, places, min_blocks, compression, must_beat_replicas, uses_reserve } = order;
+        let SealOrder { base, encoding, places, min_blocks, compression, must_beat_replicas, uses_reserve } =
+            order;
         let is_valid = Encoding::ALL.contains(&encoding) && places.len() == encoding.fragments();
         (is_valid && (1..u64::MAX / 2).contains(&base.0)).then(|| Seal {
             base,
@@ -115,7 +116,10 @@ impl Seal {
                     return Ok(Next::End(JobEnd::TooSmall));
                 };
                 let geometry = Geometry::new(self.geometry.encoding, last + 1);
-                if self.must_beat_replicas.is_some_and(|replicas| !saves_space(geometry, &self.held, replicas)) {
+                if self
+                    .must_beat_replicas
+                    .is_some_and(|replicas| !saves_space(geometry, &self.held, replicas))
+                {
                     return Ok(Next::End(JobEnd::TooSmall));
                 }
                 self.geometry = geometry.with_compression(self.geometry.compression());
@@ -126,7 +130,13 @@ impl Seal {
                 let packing = self.packer.take().map(|packer| packer.finish());
                 let table = Table::new(self.geometry, std::mem::take(&mut self.crcs), packing);
                 for (fragment, place) in self.fragments() {
-                    step.put_sealed(place.addr, fragment, &self.piece(), table.to_blocks(), self.uses_reserve);
+                    step.put_sealed(
+                        place.addr,
+                        fragment,
+                        &self.piece(),
+                        table.to_blocks(),
+                        self.uses_reserve,
+                    );
                 }
                 Stage::TableWritten(table)
             }
@@ -240,7 +250,13 @@ impl Seal {
         }
         for ((fragment, place), blocks) in self.fragments().zip(&fragments) {
             for run in runs(count, &|nth| blocks.crcs[nth] != BlockCrc::HOLE) {
-                step.put_sealed(place.addr, fragment, &within(&piece, &run), blocks.slice(&run), self.uses_reserve);
+                step.put_sealed(
+                    place.addr,
+                    fragment,
+                    &within(&piece, &run),
+                    blocks.slice(&run),
+                    self.uses_reserve,
+                );
             }
         }
         self.crcs.iter_mut().zip(&fragments).for_each(|(crcs, blocks)| crcs.extend_from_slice(&blocks.crcs));

@@ -111,7 +111,8 @@ impl SharingThaw {
                     (_, Err(_)) => self.end,
                     (own, Ok(of_source)) => {
                         let meta = DataMeta::decode(&of_source.meta).map_err(|_| Status::BadRequest)?;
-                        let [own, theirs] = [own, Ok(of_source)].map(|read| Blocks::of_answer(read, piece.len()));
+                        let [own, theirs] =
+                            [own, Ok(of_source)].map(|read| Blocks::of_answer(read, piece.len()));
                         // Without a watermark, or above it, the other replicas of the source may have other bytes.
                         if meta.committed > Sequence(0) && meta.committed >= meta.sequence {
                             self.compare(&shows_base, &own?, &theirs?, meta.committed);
@@ -143,7 +144,10 @@ impl SharingThaw {
             let blocks = nth * per_extent..(nth + 1) * per_extent;
             let (own, theirs) = (own.slice(&blocks), theirs.slice(&blocks));
             // Equal checksums prove nothing, because a guest can choose them.
-            if own.crcs == theirs.crcs && !own.crcs.contains(&BlockCrc::GONE) && own.data[..] == theirs.data[..] {
+            if own.crcs == theirs.crcs
+                && !own.crcs.contains(&BlockCrc::GONE)
+                && own.data[..] == theirs.data[..]
+            {
                 let extent = Extent { same_as: 1, ..Extent::of(&own.crcs) };
                 self.equal.push(((self.at / EXTENT_BLOCKS) as usize + nth, extent));
             }

@@ -70,7 +70,14 @@ pub(super) fn send(
     send_to(cx, set, flights, sequence, &listing, to);
 }
 
-fn send_to(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, sequence: u64, offer: &Listing, to: Peers) {
+fn send_to(
+    cx: &mut Context,
+    set: &ReplicaSet,
+    flights: &mut Flights,
+    sequence: u64,
+    offer: &Listing,
+    to: Peers,
+) {
     let flight = flights.get_mut(sequence);
     let head = Head { flags: flags::FILL, ..head_for(Kind::Share, flight.forward, set, &EVERYTHING) };
     let meta = DataMeta { sequence: Sequence(sequence), crcs: offer.encode(), ..DataMeta::default() };
@@ -93,7 +100,10 @@ pub(super) struct Taking {
 impl Taking {
     /// [`Taking::offer`] follows.
     pub fn start(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, request: ClientRequest) {
-        assert!(flights.values().all(|flight| flight.blocks.is_empty()), "extents are taken while they are written");
+        assert!(
+            flights.values().all(|flight| flight.blocks.is_empty()),
+            "extents are taken while they are written"
+        );
         let Body::Share(offer) = &request.body else { unreachable!("only a thaw offers extents") };
         let offer = Listing::clone(offer);
         let mut involved = offer.related_clones.iter().map(|related| related.chunk).chain([set.chunk]);
@@ -115,15 +125,26 @@ impl Taking {
     }
 
     /// The local store has answered. If it has failed, it has taken nothing, and the thaw's copy meets the same error.
-    pub fn offer(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, sequence: u64, taken: Result<Done, StoreError>) {
+    pub fn offer(
+        cx: &mut Context,
+        set: &ReplicaSet,
+        flights: &mut Flights,
+        sequence: u64,
+        taken: Result<Done, StoreError>,
+    ) {
         let flight = flights.get_mut(sequence);
         let (Cargo::Share(taking), Ok(Done::Extents(taken))) = (&mut flight.cargo, taken) else {
             flight.awaits_store = false;
             return;
         };
-        let extents = (0..).step_by(EXTENT_BLOCKS as usize).zip(&taken.extents).filter(|(_, extent)| extent.same_as != 0);
+        let extents = (0..)
+            .step_by(EXTENT_BLOCKS as usize)
+            .zip(&taken.extents)
+            .filter(|(_, extent)| extent.same_as != 0);
         let blocks = extents.flat_map(|(first, extent)| {
-            (0..EXTENT_BLOCKS).filter(|nth| extent.blocks >> nth & 1 == 1).map(move |nth| first + nth..first + nth + 1)
+            (0..EXTENT_BLOCKS)
+                .filter(|nth| extent.blocks >> nth & 1 == 1)
+                .map(move |nth| first + nth..first + nth + 1)
         });
         taking.taken = merged(blocks.collect());
         let to = if taking.taken.is_empty() { Peers::new() } else { set.peers(cx.rules.me) };
@@ -132,10 +153,14 @@ impl Taking {
 
     /// A secondary has taken these extents.
     pub fn answered(&mut self, from: SocketAddr, has: &[Range<u32>]) {
-        let lacks = |block: &u32| !has.iter().any(|blocks| blocks.contains(block)) && !on(Mutant::ThawTrustsAllReplicas);
+        let lacks = |block: &u32| {
+            !has.iter().any(|blocks| blocks.contains(block)) && !on(Mutant::ThawTrustsAllReplicas)
+        };
         for block in self.taken.iter().cloned().flatten().filter(lacks) {
             match self.missing.last_mut() {
-                Some((peer, run)) if (*peer, run.end) == (from, block) && block % PIECE_BLOCKS != 0 => run.end += 1,
+                Some((peer, run)) if (*peer, run.end) == (from, block) && block % PIECE_BLOCKS != 0 => {
+                    run.end += 1
+                }
                 _ => self.missing.push((from, block..block + 1)),
             }
         }
@@ -145,7 +170,8 @@ impl Taking {
     pub fn advance(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights) -> Option<ClientRequest> {
         let (sequence, _) = flights.iter().find(|(_, flight)| matches!(flight.cargo, Cargo::Share(_)))?;
         let copies = flights.values().filter(|flight| matches!(flight.cargo, Cargo::Copy { .. })).count();
-        let Flight { cargo: Cargo::Share(taking), awaits_store, waiting, .. } = flights.get_mut(sequence) else {
+        let Flight { cargo: Cargo::Share(taking), awaits_store, waiting, .. } = flights.get_mut(sequence)
+        else {
             unreachable!("just seen")
         };
         if !*awaits_store && waiting.is_empty() && taking.missing.is_empty() && copies == 0 {

@@ -117,7 +117,9 @@ impl SealOrder {
         }
         let SealOrder { base, encoding, places, min_blocks, .. } = self;
         match self.compression {
-            Some(compression) => Conversion::SealCompressed { base, encoding, places, min_blocks, compression },
+            Some(compression) => {
+                Conversion::SealCompressed { base, encoding, places, min_blocks, compression }
+            }
             None => Conversion::Seal { base, encoding, places, min_blocks },
         }
     }

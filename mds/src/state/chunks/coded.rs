@@ -401,7 +401,12 @@ impl Coded {
         );
         sections.add(
             Order::Coded,
-            of_map(self.successors.clone(), ROWS, |pair, n| (*pair, *n), |rows| block(CodedRows::Successors(rows))),
+            of_map(
+                self.successors.clone(),
+                ROWS,
+                |pair, n| (*pair, *n),
+                |rows| block(CodedRows::Successors(rows)),
+            ),
         );
     }
 
@@ -438,7 +443,9 @@ impl Coded {
                 "chunk {chunk}"
             );
         }
-        for base in self.sources.keys().chain(self.disks.keys()).chain(self.successors.keys().map(|(base, _)| base)) {
+        for base in
+            self.sources.keys().chain(self.disks.keys()).chain(self.successors.keys().map(|(base, _)| base))
+        {
             require!(report, self.bases.contains_key(base), "only a base has a source", "base {base}");
         }
         let mut totals = Totals::default();

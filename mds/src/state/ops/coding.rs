@@ -251,7 +251,8 @@ fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep, now_ms: u64
             return enter_stage(tables, chunk, Some(link), Some(Rebase { to, is_given_up: false }));
         }
         (&ChunkStep::Follow { base }, Some(link @ Link { stage: Stage::Coded, .. }))
-            if base != link.base && tables.chunks.coded().base(base).is_some_and(|to| to.sealed.is_some()) =>
+            if base != link.base
+                && tables.chunks.coded().base(base).is_some_and(|to| to.sealed.is_some()) =>
         {
             return rebase_line(tables, chunk, Rebase { to: base, is_given_up: false });
         }

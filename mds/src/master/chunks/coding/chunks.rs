@@ -10,10 +10,11 @@ use super::allowance::Allowances;
 use super::backlog::Backlog;
 use super::cost::{self, Verdict, min_blocks};
 use super::jobs::{Jobs, Task};
-use super::spread::place;
-use super::thaws::{self, Thaws};
+use super::room::{self, Room};
+use super::spread::takers;
+use super::turns::{Recoding, Turn, Turns};
 use super::{World, is_whole, lack_of_domains, placed, places};
-use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::chunks::placement::CsView;
 use crate::master::chunks::scan_budget::{ScanBudget, take_with_bases};
 use crate::master::chunks::scheduler::{MAX_CONVERSIONS, Priority, Scheduler};
 use crate::master::servers::Servers;
@@ -28,13 +29,13 @@ use shards::{BLOCK_BYTES, ConnId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::coding::{
-    Base, BaseChange, BlockSet, CodingCommand, Conversion, JobEnd, MAX_CODED_CHUNK_BYTES, Measurement,
-    Obstacle, Progress,
+    Base, BaseChange, BlockSet, CodingCommand, Conversion, Encoding, JobEnd, MAX_CODED_CHUNK_BYTES,
+    Measurement, Obstacle, Progress, SealOrder, SharedThaw,
 };
 use wire::cs_api::CsCommand;
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, Epoch, FileId, Role, Sequence};
+use wire::{ChunkId, CsId, Epoch, Feature, FileId, Role, Sequence};
 
 /// The scan reads no more chunks, whatever its budget, because it asks their primaries.
 const SCAN_PER_TICK: usize = 500;
@@ -61,6 +62,7 @@ const MAX_DOUBLINGS: u8 = 6;
 /// The event log tells of a chunk when so many of its jobs have failed in a row.
 const TELL_AT_FAILURES: u32 = 6;
 
+const NO_ROOM: &str = "too few chunk servers have room for its new base";
 const OTHER_BASE: &str = "its header names another base than the master";
 
 /// `encode --wait` gives up on a chunk after so many. They take 16 s, which is enough for a chunk server to restart.
@@ -79,6 +81,8 @@ enum Order {
     /// A measurement that ends a rebase if the header names this base already. The old one can't be read.
     CheckRebase(ChunkId),
     Thaw,
+    /// A measurement that ends a thaw for which there is no room.
+    EndThaw,
     Confirm,
 }
 
@@ -98,7 +102,10 @@ impl Order {
     }
 
     fn only_measures(self) -> bool {
-        matches!(self, Order::Measure | Order::EndRebase(_) | Order::CheckRebase(_) | Order::Confirm)
+        matches!(
+            self,
+            Order::Measure | Order::EndRebase(_) | Order::CheckRebase(_) | Order::EndThaw | Order::Confirm
+        )
     }
 }
 
@@ -170,7 +177,8 @@ pub(super) struct Converter {
     equal: BTreeMap<ChunkId, BlockSet>,
     allowances: Allowances,
     backlog: Backlog,
-    thaws: Thaws,
+    room: Room,
+    turns: Turns,
     /// The bytes of jobs that have ended, which the next tick charges to the allowances.
     written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
@@ -213,12 +221,8 @@ fn daily_bytes(server: &CsView, state: &State) -> u64 {
 
 /// Whether the size of its file rules a base out. The chunk may hold still less.
 fn is_unfit(view: &ChunkView, state: &State) -> bool {
-    state.attr(view.file).ok().is_none_or(|attr| {
-        let chunk_bytes = u64::from(attr.chunk_bytes);
-        let bytes = attr.size_bytes.saturating_sub(u64::from(view.index) * chunk_bytes).min(chunk_bytes);
-        attr.chunk_bytes > MAX_CODED_CHUNK_BYTES
-            || bytes.div_ceil(BLOCK_BYTES as u64) < min_blocks(state).max(1).into()
-    })
+    state.attr(view.file).ok().is_none_or(|attr| attr.chunk_bytes > MAX_CODED_CHUNK_BYTES)
+        || cost::blocks_in_file(view, state) < min_blocks(state).max(1)
 }
 
 impl Converter {
@@ -237,7 +241,8 @@ impl Converter {
 
     fn verdict(&self, view: &ChunkView, link: Link, wish: Wish, cx: &Context<'_>) -> Verdict {
         let is_young = age(cx.state.chunks().coded().born_by_ms(link.base), cx) < encode_after(cx.state)
-            && !self.hurried.contains(&view.chunk);
+            && !self.hurried.contains(&view.chunk)
+            && !self.room.is_short_for(view);
         cost::verdict(view, link, wish, is_young, cx.state)
     }
 
@@ -286,6 +291,7 @@ impl Converter {
                 MIN_SCAN_PAUSE
             });
             self.round += 1;
+            self.turns.forget_unused(state);
             self.equal.retain(|base, _| waiting_for(*base, state).next().is_some());
             self.backlog.retain(|chunk| self.todo.chunks.contains(&chunk), |base| is_goal(base, state));
             self.seen.retain(|chunk, seen| {
@@ -353,7 +359,7 @@ impl Converter {
         let policy = state.namespace().policy(file)?;
         if let Wish::Coded(encoding) = queries::wish_of_file(state, file) {
             progress.encoding = Some(encoding);
-            progress.obstacle = lack_of_domains(encoding, &policy, &servers.candidates());
+            progress.obstacle = lack_of_domains(encoding, &policy, &takers(servers));
         }
         if state.recovery().is_some() {
             progress.obstacle = Some(Obstacle::Recovery.to_string());
@@ -362,14 +368,15 @@ impl Converter {
         let mut base_policies = queries::BasePolicies::new(state);
         for view in state.chunks_of(file, 0) {
             let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
-            let to_thaw = link.filter(|link| {
-                link.stage == Stage::Thawing || cost::is_unwanted(*link, base_policies.wish(chunk), state)
+            let wish = link.map(|_| base_policies.wish(chunk));
+            let is_unwanted = link.zip(wish).is_some_and(|(link, wish)| cost::is_unwanted(link, wish, state));
+            let to_thaw = link.zip(wish).filter(|(link, wish)| {
+                link.stage == Stage::Thawing
+                    || is_unwanted
+                        && matches!(cost::verdict(&view, *link, *wish, false, state), Verdict::Thaw { .. })
             });
-            // Thaws that the reports lack are no obstacle, as they only delay the next one.
-            let is_full = |link, server: &CsView| server.total_bytes > 0 && !thaws::fits(link, server, 0);
-            if let Some(link) = to_thaw
-                && let Some(full) =
-                    view.in_sync().find(|cs| views.get(cs).is_some_and(|server| is_full(link, server)))
+            if let Some(full) =
+                to_thaw.and_then(|(link, _)| too_full_to_thaw(&view, link, |cs| views.get(&cs), state))
             {
                 progress.obstacle = Some(Obstacle::NoRoomToThaw(full).to_string());
             }
@@ -378,7 +385,7 @@ impl Converter {
             progress.chunks += 1;
             progress.requested += u64::from(self.hurried.contains(&chunk));
             match link {
-                Some(link) if link.stage != Stage::Coded || to_thaw.is_some() => progress.pending += 1,
+                Some(link) if link.stage != Stage::Coded || is_unwanted => progress.pending += 1,
                 Some(_) if base_policies.lags_behind(chunk, Some(file)) => progress.pending += 1,
                 Some(_) => progress.coded += 1,
                 None if self.hurried.contains(&chunk) => progress.pending += 1,
@@ -396,7 +403,7 @@ impl Converter {
         for view in state.chunks_of(file, first).take_while(|view| view.index < end) {
             let chunk = view.chunk;
             let goal = match coded.base_link(chunk) {
-                Some(link) if link.stage == Stage::Attaching => Some(link.base),
+                Some(link) if matches!(link.stage, Stage::Attaching | Stage::Thawing) => Some(link.base),
                 Some(_) => coded.next_base(chunk),
                 None if self.begun.chunks.contains(&chunk) => base_of_related_clones(chunk, servers),
                 None => None,
@@ -426,6 +433,7 @@ impl Converter {
                 self.allowances.charge(cs, daily_bytes(server, cx.state), bytes, cx.now());
             }
         }
+        self.room.review(world, jobs, |base| is_goal(base, cx.state));
         for chunk in [self.begun.next(cx.state), self.todo.next(cx.state)].concat() {
             if !jobs.is_busy(chunk)
                 && self.knows_base_policies(chunk, cx.state)
@@ -487,13 +495,34 @@ impl Converter {
             Order::Attach | Order::Measure => self.verdict(&view, link, wish, cx),
             _ => Verdict::Keep,
         };
+        let is_too_full = || too_full_to_thaw(&view, link, |cs| world.view(cs), state).is_some();
+        let verdict = match verdict {
+            Verdict::Thaw { is_outgrown: true } if is_too_full() => cost::gain_percent(&view, link, state)
+                .map_or(verdict, |gain_percent| Verdict::Rebase { gain_percent }),
+            verdict => verdict,
+        };
         let step = match (order, verdict) {
-            (Order::Thaw, _) | (_, Verdict::Thaw { .. }) if !self.has_room_to_thaw(&view, link, world) => {
-                return self.later(chunk);
+            // Nothing measures or rebases a chunk that is being thawed, so it would keep its space for good.
+            (Order::Thaw, _) if is_too_full() && state.level().has(Feature::ThriftyCoding) => {
+                let task = ConvertTask { order: Order::EndThaw, ..task };
+                return self.start(&view, task, shard, world, jobs, scheduler, cx);
             }
-            // Until a thaw has begun, the administrator can take it back.
-            (_, Verdict::Thaw { .. }) if !may_convert(shard.1, world, scheduler) => return Outlook::Again,
-            (_, Verdict::Thaw { is_outgrown }) => ChunkStep::Thaw { is_outgrown },
+            // A trim may have made room since the last measurement.
+            (Order::Measure, Verdict::Thaw { .. }) if is_too_full() && !is_measured => {
+                return self.start(&view, task, shard, world, jobs, scheduler, cx);
+            }
+            (_, Verdict::Thaw { is_outgrown }) => {
+                match self.begin_thaw(&view, link, shard.1, world, jobs, scheduler) {
+                    Ok(_) => thaw_step(is_outgrown, state),
+                    Err(outlook) => return outlook,
+                }
+            }
+            (_, Verdict::Recode(encoding)) if is_measured => {
+                match self.recode(&view, link, encoding, shard.1, world, jobs, scheduler, cx) {
+                    Ok(step) => step,
+                    Err(outlook) => return outlook,
+                }
+            }
             (_, Verdict::Rebase { gain_percent }) if is_measured => {
                 let waits = |chunk| self.todo.chunks.contains(&chunk);
                 if !self.hurried.contains(&chunk) && self.backlog.is_outranked(shard.1, gain_percent, waits) {
@@ -504,13 +533,17 @@ impl Converter {
                     return Outlook::Again;
                 }
                 self.backlog.end_wait(shard.1, chunk);
-                match self.reseal(&view, link, gain_percent, world, cx) {
-                    Some(step) => step,
-                    None => return Outlook::Done,
+                let encoding =
+                    state.chunks().coded().base(link.base).expect("a link keeps its base").encoding();
+                match self.reseal(&view, link, encoding, Some(gain_percent), world, jobs, cx) {
+                    Ok(step) => step,
+                    // A base of which the chunk reads nothing is freed without a write.
+                    Err(NO_ROOM) if link.usage.base_blocks == 0 => thaw_step(true, state),
+                    Err(why) => return self.cannot_begin(&view, order, why, jobs, cx),
                 }
             }
             (Order::Measure, _) if is_measured => return Outlook::Done,
-            (Order::Rebase(to), _) if cost::is_unwanted(link, wish, state) || is_lost(to, world) => {
+            (Order::Rebase(to), _) if cost::is_goal_unwanted(chunk, to, state) || is_lost(to, world) => {
                 ChunkStep::GiveUpRebase
             }
             (Order::Rebase(to), _) if is_check_due(chunk, link.base, to, world, jobs) => {
@@ -523,9 +556,99 @@ impl Converter {
         Outlook::Again
     }
 
-    fn has_room_to_thaw(&self, view: &ChunkView, link: Link, world: &World<'_>) -> bool {
-        let has_room = |server| self.thaws.has_room(link, server, world.servers.now);
-        view.in_sync().all(|cs| world.view(cs).is_some_and(has_room))
+    /// Reserves the space of a thaw whose turn it is, and returns its source.
+    fn begin_thaw(
+        &mut self,
+        view: &ChunkView,
+        link: Link,
+        conn: ConnId,
+        world: &World<'_>,
+        jobs: &mut Jobs<'_>,
+        scheduler: &Scheduler,
+    ) -> Result<Option<ChunkId>, Outlook> {
+        let (state, chunk) = (world.servers.state, view.chunk);
+        let source = self.await_turn(chunk, self.turns.of_thaw(view, link, jobs, state))?;
+        let bytes = room::thaw_bytes(chunk, link, state);
+        // A learner gets the source next, and can share nothing before.
+        let is_copied = source.is_some() && view.with_role(Role::Learner).next().is_some();
+        if is_copied || !room::replicas_fit(view, bytes, world, jobs) {
+            return Err(self.later(chunk));
+        }
+        // Until a thaw has begun, the administrator can take it back.
+        if !may_convert(conn, world, scheduler) {
+            return Err(Outlook::Again);
+        }
+        room::reserve_on_replicas(view, bytes, jobs);
+        if source.is_none() {
+            self.turns.note_thaw(chunk, link.base, state);
+        }
+        Ok(source)
+    }
+
+    /// The entry that begins a rebase to another encoding.
+    #[allow(clippy::too_many_arguments)]
+    fn recode(
+        &mut self,
+        view: &ChunkView,
+        link: Link,
+        encoding: Encoding,
+        conn: ConnId,
+        world: &World<'_>,
+        jobs: &mut Jobs<'_>,
+        scheduler: &Scheduler,
+        cx: &mut Context<'_>,
+    ) -> Result<ChunkStep, Outlook> {
+        let recoding =
+            self.await_turn(view.chunk, self.turns.of_recoding(view, link, encoding, world, jobs))?;
+        if !may_convert(conn, world, scheduler) {
+            return Err(Outlook::Again);
+        }
+        let step = match recoding {
+            Recoding::Follow { base, bytes, members }
+                if room::replicas_fit(view, bytes * members, world, jobs) =>
+            {
+                room::reserve_on_replicas(view, bytes * members, jobs);
+                Ok(ChunkStep::Follow { base })
+            }
+            Recoding::Follow { .. } => Err(NO_ROOM),
+            Recoding::Seal => {
+                let old = cx.state.chunks().coded().base(link.base).expect("a link keeps its base");
+                // More parity is not put off to spare the flash. Any other change ranks as a first seal.
+                let gain_percent = (encoding.parity <= old.parity).then_some(100);
+                let step = self.reseal(view, link, encoding, gain_percent, world, jobs, cx);
+                step.inspect(|_| self.turns.note_recoding(view.chunk, link.base))
+            }
+        };
+        step.map_err(|why| self.cannot_begin(view, Order::Measure, why, jobs, cx))
+    }
+
+    /// The chunk that goes first is looked at soon, and as urgently as this one.
+    fn await_turn<T>(&mut self, chunk: ChunkId, turn: Turn<T>) -> Result<T, Outlook> {
+        match turn {
+            Turn::Now(how) => return Ok(how),
+            Turn::After(first) if self.hurried.contains(&chunk) => {
+                self.hurried.insert(first);
+                self.add(first);
+            }
+            Turn::After(first) => self.add(first),
+            Turn::Later => {}
+        }
+        Err(self.later(chunk))
+    }
+
+    /// `encode --wait` must hear of a job that is due and can't begin, unless that only waits for others.
+    fn cannot_begin(
+        &mut self,
+        view: &ChunkView,
+        order: Order,
+        why: &str,
+        jobs: &mut Jobs<'_>,
+        cx: &mut Context<'_>,
+    ) -> Outlook {
+        if self.hurried.contains(&view.chunk) && !self.room.is_contested(view, jobs) {
+            self.failed(view.chunk, order, why, jobs, cx);
+        }
+        self.later(view.chunk)
     }
 
     /// A seal takes its slot at once, and a thaw takes one for this tick.
@@ -540,7 +663,8 @@ impl Converter {
         cx: &mut Context<'_>,
     ) {
         let (chunk, seals) = (view.chunk, matches!(step, ChunkStep::Seal { .. } | ChunkStep::Reseal { .. }));
-        let needs_slot = seals || matches!(step, ChunkStep::Thaw { .. });
+        let needs_slot =
+            seals || matches!(step, ChunkStep::Thaw { .. } | ChunkStep::ThawLine | ChunkStep::Follow { .. });
         let op = CodingOp::Chunk { chunk, epoch: view.epoch, step };
         if jobs.propose_for(chunk, op, seals.then_some(conn), cx) && needs_slot {
             self.add_begun(chunk);
@@ -573,14 +697,30 @@ impl Converter {
                 }
                 // The cost has decided about a rebase.
                 let min_blocks = if base == link.base { min_blocks(state) } else { 0 };
-                Conversion::Seal { base, encoding, places, min_blocks }
-                    .with_compression(queries::compression_of_chunk(state, chunk))
+                let compression = queries::compression_of_chunk(state, chunk);
+                // Only a try tells what compression saves.
+                let is_known =
+                    base == link.base && (compression.is_none() || coded.outgrown(chunk).times > 0);
+                let must_beat_replicas = cost::replicas_to_beat(view, encoding, state).filter(|_| is_known);
+                let uses_reserve = self.room.uses_reserve(chunk);
+                SealOrder {
+                    base,
+                    encoding,
+                    places,
+                    min_blocks,
+                    compression,
+                    must_beat_replicas,
+                    uses_reserve,
+                }
+                .at_level(state.level())
             }
             _ if order.only_measures() && !may_measure(shard.1, jobs) => return Outlook::Again,
             _ if !order.only_measures() && !may_convert(shard.1, world, scheduler) => return Outlook::Again,
-            Order::Measure | Order::EndRebase(_) | Order::CheckRebase(_) | Order::Confirm => {
-                Conversion::Measure
-            }
+            Order::Measure
+            | Order::EndRebase(_)
+            | Order::CheckRebase(_)
+            | Order::EndThaw
+            | Order::Confirm => Conversion::Measure,
             // The replicas give their blocks up only to a base that has all its redundancy.
             Order::Attach if !is_whole(link.base) => return self.later(chunk),
             Order::Rebase(to) if !is_whole(to) => return self.later_unless_rebasing(chunk, state),
@@ -600,12 +740,18 @@ impl Converter {
                         BlockSet::default()
                     }
                 };
+                if let Some((.., extents)) = coded.successors_of(link.base).find(|(base, ..)| *base == to) {
+                    room::reserve_on_replicas(view, u64::from(extents) * EXTENT_BYTES, jobs);
+                }
                 Conversion::Rebase(Box::new(BaseChange { from: placed(link.base), to: placed(to), equal }))
             }
-            Order::Thaw => {
-                self.thaws.begin(view, link, cx.now());
-                Conversion::Thaw(placed(link.base))
-            }
+            Order::Thaw => match self.begin_thaw(view, link, shard.1, world, jobs, scheduler) {
+                Ok(Some(source)) => {
+                    Conversion::ThawShared(Box::new(SharedThaw { placed: placed(link.base), source }))
+                }
+                Ok(None) => Conversion::Thaw(placed(link.base)),
+                Err(outlook) => return outlook,
+            },
         };
         if let Some(seen) = self.seen.get_mut(&chunk) {
             seen.is_settled = matches!(order, Order::Measure | Order::Rebase(_));
@@ -619,7 +765,7 @@ impl Converter {
         jobs.start(chunk, shard, task, |job| CodingCommand::Convert { job, set, conversion }, cx);
         match order {
             Order::Seal(base) | Order::Rebase(base) => self.tell_share(chunk, base, shard.1, cx),
-            Order::Attach => self.tell_share(chunk, link.base, shard.1, cx),
+            Order::Attach | Order::Thaw => self.tell_share(chunk, link.base, shard.1, cx),
             _ => {}
         }
         Outlook::Again
@@ -633,39 +779,44 @@ impl Converter {
         }
     }
 
-    /// Whether a server has a job's writes left for today. `pstorage encode` asks no one.
-    fn may_write(&self, chunk: ChunkId, server: &CsView, gain_percent: u64, servers: Servers<'_>) -> bool {
-        let daily_bytes = daily_bytes(server, servers.state);
-        self.hurried.contains(&chunk)
-            || self.allowances.admits(server.cs, daily_bytes, gain_percent, servers.now)
+    /// The servers of a new base, with its space reserved. They must have the writes left for today that a job of this gain may
+    /// take. A job without a gain, or of `pstorage encode`, asks no one.
+    fn place(
+        &mut self,
+        view: &ChunkView,
+        encoding: Encoding,
+        gain_percent: Option<u64>,
+        world: &World<'_>,
+        jobs: &mut Jobs<'_>,
+        cx: &mut Context<'_>,
+    ) -> Option<Vec<CsId>> {
+        let (gain_percent, Servers { state, now, .. }) =
+            (gain_percent.filter(|_| !self.hurried.contains(&view.chunk)), world.servers);
+        let may_write = |server: &CsView| {
+            gain_percent
+                .is_none_or(|gain| self.allowances.admits(server.cs, daily_bytes(server, state), gain, now))
+        };
+        self.room.place(view, encoding, &may_write, world, jobs, cx)
     }
 
-    /// The entry that begins a rebase. `None` if it can't begin now.
+    /// The entry that begins a rebase, or why it can't begin now.
     fn reseal(
-        &self,
+        &mut self,
         view: &ChunkView,
         link: Link,
-        gain_percent: u64,
+        encoding: Encoding,
+        gain_percent: Option<u64>,
         world: &World<'_>,
+        jobs: &mut Jobs<'_>,
         cx: &mut Context<'_>,
-    ) -> Option<ChunkStep> {
-        let state = cx.state;
-        let old = state.chunks().coded().base(link.base)?;
-        if !is_healthy(view, world) || has_lost_blocks(view.chunk, state) || !is_readable(old, world.servers)
-        {
-            return None;
+    ) -> Result<ChunkStep, &'static str> {
+        let is_readable =
+            cx.state.chunks().coded().base(link.base).is_some_and(|old| is_readable(old, world.servers));
+        if !is_healthy(view, world) || has_lost_blocks(view.chunk, cx.state) || !is_readable {
+            return Err("it lacks a replica, or some of its blocks can't be read");
         }
-        let may_write = |server: &CsView| self.may_write(view.chunk, server, gain_percent, world.servers);
-        let is_open = |server: &CsView| world.pool.is_open(server) && may_write(server);
-        // A cluster that takes no new data needs the rebase most. The servers of the old base get their space back.
-        let in_margin = || {
-            let takes = |server: &&CsView| {
-                world.pool.is_well(server) && server.room_for(Claim::Rebase) > 0 && may_write(server)
-            };
-            old.fragments.iter().map(|fragment| Some(world.view(fragment.cs).filter(takes)?.cs)).collect()
-        };
-        let servers = place(view, old.encoding(), world, &is_open, cx).or_else(in_margin)?;
-        Some(ChunkStep::Reseal { parity: old.parity, servers })
+        let servers = self.place(view, encoding, gain_percent, world, jobs, cx).ok_or(NO_ROOM)?;
+        Ok(ChunkStep::Reseal { parity: encoding.parity, servers })
     }
 
     /// The chunk can't go on now. The scan does not know that somebody waits for it.
@@ -711,16 +862,17 @@ impl Converter {
                 return Outlook::Again;
             }
             None if !may_convert(conn, world, scheduler) => return Outlook::Again,
-            None => {
-                // A first seal frees about as much as it writes.
-                let is_open = |server: &CsView| {
-                    world.pool.is_open(server) && self.may_write(chunk, server, 100, world.servers)
-                };
-                match place(view, encoding, world, &is_open, cx) {
-                    Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
-                    None => return self.later(chunk),
+            // A first seal frees about as much as it writes.
+            None => match self.place(view, encoding, Some(100), world, jobs, cx) {
+                Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
+                // Its progress names a lack of servers as the obstacle.
+                None if self.hurried.contains(&chunk)
+                    && lack_of_domains(encoding, &view.policy, &takers(world.servers)).is_none() =>
+                {
+                    return self.cannot_begin(view, Order::Attach, NO_ROOM, jobs, cx);
                 }
-            }
+                None => return self.later(chunk),
+            },
         };
         self.propose(view, step, conn, world, jobs, scheduler, cx);
         Outlook::Again
@@ -844,7 +996,11 @@ impl Converter {
             (Order::CheckRebase(_), Some(base)) if base.id == link.base => {
                 return Err("too few fragments of its base are up".into());
             }
-            (Order::Thaw, None) => {
+            (Order::EndThaw, Some(base)) if base.id == link.base && is_counted => {
+                ChunkStep::GiveUpThaw { usage, data_extents }
+            }
+            (Order::Thaw | Order::EndThaw, None) => {
+                related_clones(chunk, state).for_each(|related_clone| self.add_begun(related_clone));
                 let bytes = u64::from(link.usage.base_blocks) * BLOCK_BYTES as u64;
                 self.written.extend(state.chunks().in_sync(chunk).map(|cs| (cs, bytes)));
                 self.seen.remove(&chunk);
@@ -870,6 +1026,26 @@ impl Converter {
             let message = format!("Chunk {chunk} of {path} can't be {verb}, and is tried again: {why:.200}");
             cx.log_event("MDS", Severity::Warn, message);
         }
+    }
+}
+
+/// The first server of a chunk that has no room for its thaw, even when all other work has ended.
+fn too_full_to_thaw<'a>(
+    view: &ChunkView,
+    link: Link,
+    server: impl Fn(CsId) -> Option<&'a CsView>,
+    state: &State,
+) -> Option<CsId> {
+    let bytes = room::thaw_bytes(view.chunk, link, state);
+    let is_full = |server: &CsView| server.total_bytes > 0 && !room::can_spare(server, bytes, 0);
+    view.in_sync().find(|cs| server(*cs).is_some_and(is_full))
+}
+
+/// The cost is that of a whole line, so all its members go.
+fn thaw_step(is_outgrown: bool, state: &State) -> ChunkStep {
+    match is_outgrown && state.level().has(Feature::ThriftyCoding) {
+        true => ChunkStep::ThawLine,
+        false => ChunkStep::Thaw { is_outgrown },
     }
 }
 
@@ -907,7 +1083,7 @@ fn is_change(
         || verdict(usage) != verdict(link.usage)
 }
 
-fn has_lost_blocks(chunk: ChunkId, state: &State) -> bool {
+pub(super) fn has_lost_blocks(chunk: ChunkId, state: &State) -> bool {
     state.chunks().losses().of(chunk).next().is_some()
 }
 
@@ -918,7 +1094,7 @@ fn is_healthy(view: &ChunkView, world: &World<'_>) -> bool {
         && world.servers.phase().knows_files()
 }
 
-fn is_readable(record: &BaseRecord, servers: Servers<'_>) -> bool {
+pub(super) fn is_readable(record: &BaseRecord, servers: Servers<'_>) -> bool {
     record.spare(|fragment| servers.fitness(fragment.cs).serves() && !fragment.is_damaged) >= 0
 }
 
@@ -967,7 +1143,7 @@ fn oldest_on_base(chunk: ChunkId, state: &State) -> Option<ChunkId> {
     originals.take_while(|older| base_of(*older) == Some(base) && is_frozen(*older)).last()
 }
 
-fn related_clones(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
+pub(super) fn related_clones(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
     state.chunks().families().related_clones(chunk).into_iter().flat_map(|side| side.take(REACH))
 }
 

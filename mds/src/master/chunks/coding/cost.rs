@@ -3,7 +3,9 @@
 
 use crate::state::{ChunkView, Link, Sealed, Stage, State, Usage, Wish, config, queries};
 use shards::BLOCK_BYTES;
+use shards::mutant::{Mutant, on};
 use wire::coding::{EXTENT_BLOCKS, Encoding};
+use wire::{ChunkId, Feature};
 
 /// A rebase must free at least one extent for so many that it writes. With 4+2 that is a twelfth of the chunk in its overlay.
 const WRITTEN_PER_FREED: u64 = 6;
@@ -16,6 +18,8 @@ struct Sizes {
     replicas: u64,
     /// Of the chunk without a base, which are fewer if the base has three fragments of parity.
     plain_replicas: u64,
+    /// As [`replicas_to_beat`].
+    must_beat_replicas: bool,
     members: u64,
     /// The data of the present base, and all its fragments.
     base_data: u64,
@@ -68,14 +72,26 @@ impl Sizes {
         (may_leave && WRITTEN_PER_FREED * freed >= written).then(|| 100 * freed / written)
     }
 
+    /// Whether the line costs more than replicas, and no rebase changes that. Thin data does: it gets as much parity as full
+    /// rows, and each fragment has a table.
+    fn is_dear(&self) -> bool {
+        let Costs { now, rebased, replicated } = self.costs();
+        let least = if self.gain_percent().is_some() { rebased } else { now };
+        // Each replica of an overlay has a header.
+        self.must_beat_replicas && self.owns_base && least + self.replicas > replicated
+    }
+
     /// `is_young`: the base is not as old as `mds.encode.after`.
     fn verdict(&self, is_young: bool, min_extents: u64) -> Verdict {
+        if self.is_dear() {
+            return Verdict::Thaw { is_outgrown: true };
+        }
         let Some(gain_percent) = self.gain_percent() else { return Verdict::Keep };
         let Costs { now, replicated, .. } = self.costs();
         match (is_young, now > replicated) {
             _ if self.data < min_extents.max(1) => Verdict::Thaw { is_outgrown: true },
             (true, false) => Verdict::Keep,
-            // Each member of a longer line would get a copy of the base for itself.
+            // The snapshots of a longer line keep their data, so a new base lasts.
             (true, true) if self.members == 1 => Verdict::Thaw { is_outgrown: true },
             _ => Verdict::Rebase { gain_percent },
         }
@@ -88,6 +104,8 @@ pub(super) enum Verdict {
     Rebase {
         gain_percent: u64,
     },
+    /// A rebase to this encoding, whatever it gains.
+    Recode(Encoding),
     /// `is_outgrown`: because of writes or discards, and not of the attributes.
     Thaw {
         is_outgrown: bool,
@@ -96,6 +114,34 @@ pub(super) enum Verdict {
 
 pub(super) fn min_blocks(state: &State) -> u32 {
     (state.cluster().config_number(config::ENCODE_MIN_SIZE_MB) << 20).div_ceil(BLOCK_BYTES as u64) as u32
+}
+
+/// The blocks of a chunk that lie within its file.
+pub(super) fn blocks_in_file(view: &ChunkView, state: &State) -> u32 {
+    state.attr(view.file).map_or(0, |attr| {
+        let chunk_bytes = u64::from(attr.chunk_bytes);
+        let bytes = attr.size_bytes.saturating_sub(u64::from(view.index) * chunk_bytes).min(chunk_bytes);
+        bytes.div_ceil(BLOCK_BYTES as u64) as u32
+    })
+}
+
+fn plain_replicas(view: &ChunkView, state: &State) -> u8 {
+    queries::placement_policy(state.namespace(), state.snapshots(), view.file).normal
+}
+
+/// The replicas than which a chunk must take less space to be coded. `None` if its cost does not matter: the encoding survives
+/// more failures than they do, or `mds.encode.min_size` is 0.
+pub(super) fn replicas_to_beat(view: &ChunkView, encoding: Encoding, state: &State) -> Option<u8> {
+    let matters = min_blocks(state) > 0 && state.level().has(Feature::ThriftyCoding);
+    Some(plain_replicas(view, state)).filter(|replicas| matters && *replicas > encoding.parity)
+}
+
+/// Whether the files of a chunk ask for something that the base of its rebase does not give.
+pub(super) fn is_goal_unwanted(chunk: ChunkId, to: ChunkId, state: &State) -> bool {
+    state.chunks().coded().base(to).is_some_and(|record| {
+        let wish = queries::BasePolicies::new(state).wish_on(chunk, Some(record.encoding()));
+        ![Wish::Unset, Wish::Coded(record.encoding())].contains(&wish)
+    })
 }
 
 /// Whether the files of a chunk ask for something that its base does not give.
@@ -111,26 +157,34 @@ pub(super) fn is_unwanted(link: Link, wish: Wish, state: &State) -> bool {
 
 /// For a chunk that is not being rebased.
 pub(super) fn verdict(view: &ChunkView, link: Link, wish: Wish, is_young: bool, state: &State) -> Verdict {
-    if is_unwanted(link, wish, state) {
-        return Verdict::Thaw { is_outgrown: false };
-    }
-    let record = state.chunks().coded().base(link.base).filter(|_| link.stage == Stage::Coded);
-    let Some((record, sealed)) = record.and_then(|record| Some((record, record.sealed.as_ref()?))) else {
-        return Verdict::Keep;
-    };
     let min_extents = u64::from(min_blocks(state) / EXTENT_BLOCKS);
-    let sizes = sizes_of(view, link, record.encoding(), sealed, state);
-    sizes.map_or(Verdict::Keep, |sizes| sizes.verdict(is_young, min_extents))
+    if !is_unwanted(link, wish, state) {
+        return sizes_of(view, link, state)
+            .map_or(Verdict::Keep, |sizes| sizes.verdict(is_young, min_extents));
+    }
+    let can_recode = state.level().has(Feature::ThriftyCoding) && !on(Mutant::RecodeByThaw);
+    let has_data = |(_, sealed)| data_extents(view.chunk, link, sealed, state) >= min_extents.max(1);
+    match wish {
+        Wish::Coded(encoding) if can_recode && base_at_rest(link, state).is_some_and(has_data) => {
+            Verdict::Recode(encoding)
+        }
+        _ => Verdict::Thaw { is_outgrown: false },
+    }
 }
 
-/// `None` if a rebase can't pay, or its line can't move now.
-fn sizes_of(
-    view: &ChunkView,
-    link: Link,
-    encoding: Encoding,
-    sealed: &Sealed,
-    state: &State,
-) -> Option<Sizes> {
+/// What a rebase would free for each hundred that it writes, however young the base is. `None` if that is not worth it.
+pub(super) fn gain_percent(view: &ChunkView, link: Link, state: &State) -> Option<u64> {
+    sizes_of(view, link, state).filter(|sizes| sizes.data > 0)?.gain_percent()
+}
+
+fn base_at_rest(link: Link, state: &State) -> Option<(Encoding, &Sealed)> {
+    let record = state.chunks().coded().base(link.base).filter(|_| link.stage == Stage::Coded)?;
+    Some((record.encoding(), record.sealed.as_ref()?))
+}
+
+/// `None` if neither a rebase nor a thaw can pay, or its line can't move now.
+fn sizes_of(view: &ChunkView, link: Link, state: &State) -> Option<Sizes> {
+    let (encoding, sealed) = base_at_rest(link, state)?;
     let (chunks, head) = (state.chunks(), view.chunk);
     let coded = chunks.coded();
     let overlay_of = |chunk| {
@@ -138,13 +192,12 @@ fn sizes_of(
         Some(u64::from(usage.extents))
     };
     let inherited = chunks.ancestry().original_of(head).and_then(overlay_of);
-    let data = coded.data_extents_of(head).map_or_else(|| estimated_data(link.usage, sealed), u64::from);
+    let data = data_extents(head, link, sealed, state);
     let at_best = Sizes {
         encoding,
         replicas: view.policy.normal.into(),
-        plain_replicas: queries::placement_policy(state.namespace(), state.snapshots(), view.file)
-            .normal
-            .into(),
+        plain_replicas: plain_replicas(view, state).into(),
+        must_beat_replicas: replicas_to_beat(view, encoding, state).is_some(),
         members: 1,
         base_data: sealed.data_extents.into(),
         base_stored: sealed.stored_extents.into(),
@@ -153,7 +206,9 @@ fn sizes_of(
         overlay: u64::from(link.usage.extents).saturating_sub(inherited.unwrap_or(0)),
     };
     // Most chunks end here, without a check of their related clones.
-    at_best.gain_percent()?;
+    if at_best.gain_percent().is_none() && !at_best.is_dear() {
+        return None;
+    }
     let line = queries::line_of(state.namespace(), chunks, head);
     let members = line.members.len();
     let owns_base = coded.users_of(link.base).nth(members).is_none();
@@ -166,6 +221,15 @@ fn sizes_of(
         overlay: smallest.saturating_sub(inherited.unwrap_or(0)),
         ..at_best
     })
+}
+
+/// The extents in which a coded chunk reads data.
+pub(super) fn data_extents(chunk: ChunkId, link: Link, sealed: &Sealed, state: &State) -> u64 {
+    state
+        .chunks()
+        .coded()
+        .data_extents_of(chunk)
+        .map_or_else(|| estimated_data(link.usage, sealed), u64::from)
 }
 
 /// For a chunk whose extents of data were never counted. In doubt, the overlay has replaced data and added none.
@@ -184,6 +248,7 @@ mod tests {
         encoding: Encoding { data: 4, parity: 2 },
         replicas: 3,
         plain_replicas: 3,
+        must_beat_replicas: true,
         members: 1,
         base_data: 1024,
         base_stored: 1536,
@@ -249,6 +314,20 @@ mod tests {
         );
         let grown = Sizes { base_data: 16, base_stored: 30, overlay: 1008, ..ALONE };
         assert_eq!(grown.costs(), Costs { now: 3054, rebased: 1542, replicated: 3072 });
+    }
+
+    #[test]
+    fn thin_data_goes_back_with_its_line_unless_the_code_protects_it_better() {
+        let thin = Sizes { base_data: 64, base_stored: 3 * 64 + 12, data: 64, ..ALONE };
+        for (members, is_young) in [(1, true), (1, false), (8, true), (8, false)] {
+            assert_eq!(Sizes { members, ..thin }.verdict(is_young, 16), THAW);
+        }
+        let kept = [
+            Sizes { must_beat_replicas: false, ..thin },
+            Sizes { owns_base: false, ..thin },
+            Sizes { base_stored: 189, ..thin },
+        ];
+        assert_eq!(kept.map(|sizes| sizes.verdict(false, 16)), [Verdict::Keep; 3]);
     }
 
     #[test]

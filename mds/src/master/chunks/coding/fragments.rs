@@ -512,6 +512,9 @@ fn start(
     let (fragment, is_urgent) = ((id.0 - subject.id.0) as u8, subject.spare <= 0);
     let command = |job| CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent };
     let moves_since = (!subject.record.holders().contains(&on)).then(|| cx.now());
+    if moves_since.is_some() {
+        jobs.reserve(id, on, subject.bytes_of_fragment());
+    }
     jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority, moves_since }), command, cx);
     if priority == Priority::Repair && !is_urgent {
         // The receiver runs all rebuilds to its disk, so it divides their share itself.

@@ -7,11 +7,12 @@
 //! | `chunks` | which chunks are sealed, attached, measured, rebased or thawed next |
 //! | `cost`, `allowance` | whether that pays; the bytes that it may write |
 //! | `backlog` | which rebases go first and faster when they fall behind |
-//! | `thaws` | the space that thaws have taken since the last reports |
+//! | `room` | which servers can spare the space that a job takes at its peak |
+//! | `turns` | which chunk of a base is thawed or changes its encoding first, so that the others can share its result |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
 //! | `base_scan` | how far the scans for such fragments have come |
 //! | `balance` | the space that moves of fragments will free and take |
-//! | `spread` | nothing: it finds the servers of a new base, or says why there are too few |
+//! | `spread` | nothing: it says why the servers are too few for a new base |
 //! | `needs`, `requests` | nothing: they answer administrators |
 
 mod allowance;
@@ -24,8 +25,9 @@ mod fragments;
 mod jobs;
 pub mod needs;
 pub mod requests;
+mod room;
 mod spread;
-mod thaws;
+mod turns;
 
 pub use jobs::Task;
 pub use spread::check_encoding;
@@ -40,7 +42,7 @@ use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
 use crate::server::{Context, Requester};
 use crate::state::{BaseRecord, Refusal, State};
-use chunks::Converter;
+use chunks::{Converter, has_lost_blocks, is_readable, related_clones};
 use fragments::Rebuilder;
 use jobs::{Jobs, Pauses};
 use shards::plural;

@@ -1,26 +1,23 @@
-//! Whether the failure domains can take the fragments of a new base, and on which servers.
+//! Whether the failure domains can take the fragments of a new base.
 
 use super::World;
-use crate::master::chunks::placement::{self, BasePolicy, CsView};
+use crate::master::chunks::placement::{self, BasePolicy, Claim, CsView};
 use crate::master::servers::Servers;
-use crate::server::Context;
 use crate::state::{ChunkView, Refusal, queries};
 use wire::attribute::Policy;
 use wire::coding::{Encoding, MAX_CODED_CHUNK_BYTES};
 use wire::mds_api::FailureDomain;
-use wire::{CsId, FileId, Status};
+use wire::{FileId, Status};
 
-/// A server for each fragment. `None` if the failure domains are too few.
-pub(super) fn place(
-    view: &ChunkView,
-    encoding: Encoding,
-    world: &World<'_>,
-    is_open: &dyn Fn(&CsView) -> bool,
-    cx: &mut Context<'_>,
-) -> Option<Vec<CsId>> {
-    let parity_tier = queries::parity_tier_of_file(cx.state, view.file);
-    let policy = BasePolicy::new(&view.policy, encoding, parity_tier, &world.pool.tiers());
-    policy.place(world.pool, is_open, &mut || cx.io.random())
+pub(super) fn policy_of_base(view: &ChunkView, encoding: Encoding, world: &World<'_>) -> BasePolicy {
+    let parity_tier = queries::parity_tier_of_file(world.servers.state, view.file);
+    BasePolicy::new(&view.policy, encoding, parity_tier, &world.pool.tiers())
+}
+
+/// The servers that may take a base which frees space.
+pub(super) fn takers(servers: Servers<'_>) -> Vec<CsView> {
+    let takes = |view: &CsView| servers.fitness(view.cs).takes_copies() && view.room_for(Claim::Rebase) > 0;
+    servers.views().into_values().filter(takes).collect()
 }
 
 /// Why these servers can't take a base of a file with this policy.

@@ -7,7 +7,7 @@
 //! - a copyset is never too uneven for [`BasePolicy::improve`], so the two do not undo each other's moves.
 
 use super::pool::Filter;
-use super::{Claim, CsView, Deviation, Pool, Random, is_forbidden};
+use super::{Claim, CsView, Deviation, Pool, Random, choose, is_forbidden};
 use shards::mutant::{Mutant, on};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::CsId;
@@ -111,6 +111,14 @@ impl BasePolicy {
             both.into_iter().flatten().min_by_key(|holders| deviation(holders))?
         };
         (deviation(&holders).shared == 0).then_some(holders)
+    }
+
+    /// The same among servers that may have no room for new data, without regard to copysets and to the tier of the parity.
+    pub fn place_in_margins(&self, pool: &Pool, takes: Filter, random: Random) -> Option<Vec<CsId>> {
+        let (count, servers) = (self.encoding.fragments(), pool.servers());
+        let takers: Vec<&CsView> = servers.values().filter(|server| takes(server)).collect();
+        choose(&takers, &self.data, count, count, &[], random)
+            .filter(|holders| self.deviation(holders, servers).shared == 0)
     }
 
     fn place_on_tiers(

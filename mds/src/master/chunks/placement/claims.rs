@@ -15,7 +15,7 @@ use wire::attribute::Policy;
 pub enum Claim {
     /// A copy that writes wait for, or a fragment of a base that can lose no other.
     BelowMinimum,
-    /// The new base of a rebase, which frees more than it takes.
+    /// A new base that frees more than it takes. On a server that gets its space back, it may go further.
     Rebase,
     NewData,
     /// Any other missing replica or fragment, and one that has to leave its server.
