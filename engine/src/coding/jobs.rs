@@ -121,6 +121,7 @@ impl Step<'_, '_> {
 
     /// See [`Op::Share`].
     pub fn share(&mut self, offer: Listing) {
+        self.tools.calls.stats.offers += 1;
         self.submit(|waiter| Op::Share(waiter, Box::new(offer)));
     }
 

@@ -10,6 +10,8 @@ pub struct CodingStats {
     pub attaches: u64,
     pub rebases: u64,
     pub thaws: u64,
+    /// How often a thaw has offered the extents of a related clone to its replicas.
+    pub offers: u64,
     pub rebuilds: u64,
     /// What jobs have written to the fragments of new bases, and to one replica of overlays.
     pub sealed_bytes: u64,

@@ -69,7 +69,7 @@ fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
         _ => format!(", and longer, because writes have thawed it {}", plural(thaws, "time")),
     };
     told.next.push(format!(
-        "If it holds at least {min_mb} MB (mds.encode.min_size), the chunk is sealed at an age of {} s \
+        "If it holds at least {min_mb} MB (mds.encode.min_size) and the code saves space, the chunk is sealed at an age of {} s \
          (mds.encode.after){longer}. 'pstorage encode' seals it now.",
         state.cluster().config_number(config::ENCODE_AFTER_S)
     ));
@@ -109,7 +109,7 @@ fn stage(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<'_>,
                 "The chunk stays coded, unless writes or discards replace much of the base."
             }
             Stage::Coded => {
-                "The file's encoding has changed, or a file asks for more: the chunk is thawed when its servers have the space."
+                "The file's encoding has changed, or a file asks for more: the chunk gets the new code, or is thawed, when its servers have the space."
             }
             Stage::Thawing | Stage::Unconfirmed => {
                 "The replicas get the blocks of the base back. Then the chunk is replicated."

@@ -164,7 +164,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 128,
         unit: "MB",
-        meaning: "A chunk with less data stays replicated: its fragments would save no space.",
+        meaning: "A chunk with less data stays replicated, as does one that its code would not shrink. 0: all are coded.",
     },
     Key {
         name: ENCODE_RESERVE_PERCENT,

@@ -278,7 +278,12 @@ fn tell(context: &Context, arguments: &Arguments, kind: FileKind, subjects: &[Su
             "chunks are",
             "being converted in the background; 'encode --wait' shows the progress.",
         ),
-        (small, "chunk stays", "chunks stay", "replicated, with less data than mds.encode.min_size."),
+        (
+            small,
+            "chunk stays",
+            "chunks stay",
+            "replicated, with less data than mds.encode.min_size, or too thin for the code to save space.",
+        ),
         (
             rewritten,
             "chunk was",

@@ -9,17 +9,20 @@
 //! | `checks` | the end of a run |
 //! | `compression` | a scenario: the reads of a compressed base |
 //! | `rebases` | a scenario: a disk and its snapshots lose servers at each step of a rebase |
+//! | `lines` | scenarios: the chunks of one base are thawed, or get another encoding, amid faults |
 
 mod checks;
 pub(super) mod compression;
 mod contents;
 mod faults;
+mod lines;
 mod plan;
 mod rebases;
 mod work;
 
 pub(super) use faults::Traps;
 pub use faults::{Strike, Trap, Victim};
+pub use lines::{LINE_SEEDS, clones_are_recoded, line_is_thawed};
 pub use plan::{Ending, Images, STEPS};
 pub use rebases::{REBASE_SEEDS, lost_base_is_left, overdue_rebase_gets_a_share, snapshots_are_rebased};
 pub(super) use work::Work;
@@ -66,6 +69,7 @@ impl Observed {
         self.count("attaches", stats.attaches);
         self.count("rebases", stats.rebases);
         self.count("thaws", stats.thaws);
+        self.count("offers of extents", stats.offers);
         self.count("rebuilds", stats.rebuilds);
         self.count("decoded blocks", stats.decoded_blocks);
         self.count("unpacked blocks", stats.unpacked_blocks);
@@ -128,6 +132,11 @@ impl Cluster {
             .chunks()
             .ids_after(ChunkId(0))
             .any(|chunk| state.chunks().coded().outgrown(chunk).times > 0);
+        let coded = state.chunks().coded();
+        let is_recoded = coded.bases(ChunkId(0)).any(|(base, _)| coded.successors_of(base).next().is_some());
+        if is_recoded {
+            self.coded.counts.insert("runs that change a code", 1);
+        }
         if is_shared {
             self.coded.counts.insert("runs with a shared base", 1);
         }

@@ -37,7 +37,7 @@ pub const STEPS: &[JobStep] = &[
     ("attach", "table"), ("attach", "sums"), ("attach", "header"), ("attach", "read"), ("attach", "gather"),
     ("attach", "write"), ("attach", "list"), ("attach", "end"),
     ("thaw", "table"), ("thaw", "sums"), ("thaw", "read"), ("thaw", "gather"), ("thaw", "write"), ("thaw", "header"),
-    ("thaw", "list"), ("thaw", "end"),
+    ("thaw", "list"), ("thaw", "end"), ("thaw", "look"), ("thaw", "compare"), ("thaw", "share"),
     ("rebase", "table"), ("rebase", "look"), ("rebase", "compare"), ("rebase", "copy"), ("rebase", "sums"),
     ("rebase", "header"), ("rebase", "read"), ("rebase", "gather"), ("rebase", "write"), ("rebase", "list"),
     ("rebase", "end"),

@@ -13,12 +13,12 @@ use shards::sim::{CrashKind, HardDisk};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::extents::EXTENT_BYTES;
-use wire::mds_api::{LeaseMode, SnapshotInfo, SnapshotRequest};
+use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, SnapshotInfo, SnapshotRequest};
 use wire::property::COMPRESSION;
 use wire::{BLOCK_BYTES, ChunkId, ClientId, FileId, ROOT};
 
 const ENCODING: Encoding = Encoding { data: 2, parity: 2 };
-const EXTENTS: usize = 16;
+pub(super) const EXTENTS: usize = 16;
 const WITHIN: Duration = Duration::from_secs(30);
 /// So many seeds from 1 on strike at each step twice: before any chunk has left the old base, and after the first has.
 pub const REBASE_SEEDS: u64 = 28;
@@ -26,27 +26,28 @@ pub const REBASE_SEEDS: u64 = 28;
 /// The byte that fills the first block of each extent.
 type Contents = [u8; EXTENTS];
 
-struct Disk {
-    cluster: Cluster,
+pub(super) struct Disk {
+    pub cluster: Cluster,
     file: FileId,
     contents: Contents,
     snapshots: Vec<(SnapshotInfo, Contents)>,
+    clones: Vec<(FileId, Contents)>,
 }
 
 impl Disk {
-    fn new(seed: u64) -> Result<Disk, String> {
+    pub fn new(seed: u64) -> Result<Disk, String> {
         let shape = Shape { cs: 6, bad_disk: None, encoding: Some(ENCODING), ..Plan::of_coding(seed).shape };
         let mut cluster = Cluster::new(seed, &shape, &Options { coding: true, ..Options::default() });
         cluster.set_up_servers()?;
         cluster.configure("mds.wd.max_offline_cs_hosts", 3)?;
         let file = cluster.admin("create", |done| create(ROOT, "disk".into(), false, done))?.attr.file;
         cluster.admin("close", |done| Call::Close { file, mode: LeaseMode::Write, done })?;
-        Ok(Disk { cluster, file, contents: [0; EXTENTS], snapshots: Vec::new() })
+        Ok(Disk { cluster, file, contents: [0; EXTENTS], snapshots: Vec::new(), clones: Vec::new() })
     }
 
     /// Coded, and due for a rebase once its oldest snapshot is gone. The disk has set a block back to what the old base holds,
     /// so it must copy that block before it names the new base.
-    fn with_snapshots(seed: u64) -> Result<Disk, String> {
+    pub fn with_snapshots(seed: u64) -> Result<Disk, String> {
         let mut disk = Disk::new(seed)?;
         disk.write(0..EXTENTS, 1)?;
         disk.snapshot()?;
@@ -69,7 +70,7 @@ impl Disk {
         self.cluster.order("the deletion of a snapshot", snapshot(deletion));
     }
 
-    fn write(&mut self, extents: impl IntoIterator<Item = usize>, byte: u8) -> Result<(), String> {
+    pub fn write(&mut self, extents: impl IntoIterator<Item = usize>, byte: u8) -> Result<(), String> {
         let (file, mode) = (self.file, LeaseMode::Write);
         self.cluster.admin("open", |done| Call::Open { file, mode, done })?;
         for nth in extents {
@@ -81,15 +82,30 @@ impl Disk {
         self.cluster.admin("close", |done| Call::Close { file, mode, done })
     }
 
+    /// The clone differs in this extent.
+    pub fn clone_and_write(&mut self, extent: usize) -> Result<(), String> {
+        let (file, contents) = (self.file, self.contents);
+        let request =
+            MdsRequest::Clone { client: ClientId(0), file, parent: ROOT, name: format!("clone{extent}") };
+        let MdsReply::Attr(clone) = self.cluster.ask(request)? else {
+            return Err("a clone has no attributes".into());
+        };
+        self.file = clone.file;
+        self.write([extent], 5)?;
+        self.clones.push((self.file, self.contents));
+        (self.file, self.contents) = (file, contents);
+        Ok(())
+    }
+
     fn snapshot(&mut self) -> Result<(), String> {
         let info = created(self.cluster.ask(creation(self.file, self.snapshots.len() as u64 + 1))?)?;
         self.snapshots.push((info, self.contents));
         Ok(())
     }
 
-    fn verify(&mut self) -> Result<(), String> {
+    pub fn verify(&mut self) -> Result<(), String> {
         let snapshots = self.snapshots.iter().map(|(info, contents)| (info.root, *contents));
-        for (file, contents) in snapshots.chain([(self.file, self.contents)]) {
+        for (file, contents) in snapshots.chain(self.clones.clone()).chain([(self.file, self.contents)]) {
             let mode = LeaseMode::Read;
             self.cluster.admin("open", |done| Call::Open { file, mode, done })?;
             for (nth, byte) in contents.into_iter().enumerate() {
@@ -108,7 +124,7 @@ impl Disk {
         Ok(())
     }
 
-    fn only_base(&self) -> Result<ChunkId, String> {
+    pub fn only_base(&self) -> Result<ChunkId, String> {
         let state = self.cluster.newest_state().ok_or("no state")?;
         match state.chunks().coded().bases(ChunkId(0)).map(|(base, _)| base).collect::<Vec<_>>()[..] {
             [base] => Ok(base),
@@ -117,7 +133,7 @@ impl Disk {
     }
 
     /// Returns the server whose job has begun the step.
-    fn await_step(&mut self, wanted: JobStep) -> Result<usize, String> {
+    pub fn await_step(&mut self, wanted: JobStep) -> Result<usize, String> {
         let until = self.cluster.world.now().after(WITHIN);
         while self.cluster.world.now() < until {
             self.cluster.step()?;

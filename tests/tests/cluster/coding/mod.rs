@@ -3,6 +3,7 @@
 mod compression;
 mod figures;
 mod rebases;
+mod space;
 
 use crate::common::{Cluster, Running, pattern, read, run_command, shrink_journal, wait_until, write_synced};
 use serde_json::json;

@@ -144,7 +144,7 @@ fn a_chunk_that_is_rewritten_at_once_is_thawed_and_a_clone_keeps_its_template() 
 }
 
 #[test]
-fn a_thaw_of_many_clones_leaves_room_for_guests_and_can_be_taken_back() {
+fn many_clones_share_one_copy_of_their_template_after_a_thaw() {
     const CLONES: usize = 70;
     let c = cluster("coding-thaws", 3, "256M");
     c.admin(&["set-attr", "/", "encoding=2+1"]);
@@ -161,10 +161,39 @@ fn a_thaw_of_many_clones_leaves_room_for_guests_and_can_be_taken_back() {
     }));
 
     c.admin(&["set-attr", "/", "encoding=none"]);
-    c.try_admin(&["encode", "--wait", "/"]).refused(&["has no room to thaw"]);
+    c.admin(&["encode", "--wait", "/"]);
+    wait_until("the template and what differs are there three times", LONG, || {
+        used_bytes(&c) < 3 * (9 * MIB + CLONES * EXTENT)
+    });
     clones.iter_mut().for_each(|clone| clone.write(EXTENT, 800, 1));
+    clones.iter().chain([&template]).for_each(Image::verify);
+}
+
+#[test]
+fn a_thaw_that_does_not_fit_leaves_room_for_guests_and_can_be_taken_back() {
+    const DISKS: usize = 26;
+    let c = cluster("coding-no-room", 3, "256M");
     c.admin(&["set-attr", "/", "encoding=2+1"]);
-    let coded = (0..CLONES).filter(|nth| base_at_rest(&client, &format!("/clone{nth}")).is_some());
-    assert!(coded.count() >= CLONES / 2, "the others have kept their base");
-    clones.iter().for_each(Image::verify);
+    let client = connect(&c);
+    let mut disks = Vec::from_iter((0..DISKS).map(|nth| {
+        let disk = Image::create(&client, &format!("/disk{nth}"), 8);
+        assert_eq!(encode(&c, &client, &format!("/disk{nth}"), "2+1"), 1);
+        disk
+    }));
+
+    c.admin(&["set-attr", "-R", "/", "encoding=none"]);
+    c.try_admin(&["encode", "--wait", "/"]).refused(&["has no room to thaw"]);
+    disks.iter_mut().for_each(|disk| disk.write(EXTENT, 800, 1));
+    let guest = Image::create(&client, "/guest", 1);
+    let coded = (0..DISKS).filter(|nth| base_at_rest(&client, &format!("/disk{nth}")).is_some());
+    let coded = Vec::from_iter(
+        coded.map(|nth| (format!("/disk{nth}"), base_at_rest(&client, &format!("/disk{nth}")))),
+    );
+    c.admin(&["set-attr", "-R", "/", "encoding=2+1"]);
+    assert!(coded.len() >= DISKS / 4, "the others have kept their base");
+    assert!(
+        coded.iter().all(|(path, base)| base_at_rest(&client, path) == *base
+            && super::progress(&client, path).pending == 0)
+    );
+    disks.iter().chain([&guest]).for_each(Image::verify);
 }

@@ -63,6 +63,7 @@ const MAX_DOUBLINGS: u8 = 6;
 const TELL_AT_FAILURES: u32 = 6;
 
 const NO_ROOM: &str = "too few chunk servers have room for its new base";
+const NOT_READABLE: &str = "it lacks a replica, or some of its blocks can't be read";
 const OTHER_BASE: &str = "its header names another base than the master";
 
 /// `encode --wait` gives up on a chunk after so many. They take 16 s, which is enough for a chunk server to restart.
@@ -586,7 +587,6 @@ impl Converter {
     }
 
     /// The entry that begins a rebase to another encoding.
-    #[allow(clippy::too_many_arguments)]
     fn recode(
         &mut self,
         view: &ChunkView,
@@ -604,6 +604,7 @@ impl Converter {
             return Err(Outlook::Again);
         }
         let step = match recoding {
+            Recoding::Follow { .. } if !may_rebase(view, link, world) => Err(NOT_READABLE),
             Recoding::Follow { base, bytes, members }
                 if room::replicas_fit(view, bytes * members, world, jobs) =>
             {
@@ -810,10 +811,8 @@ impl Converter {
         jobs: &mut Jobs<'_>,
         cx: &mut Context<'_>,
     ) -> Result<ChunkStep, &'static str> {
-        let is_readable =
-            cx.state.chunks().coded().base(link.base).is_some_and(|old| is_readable(old, world.servers));
-        if !is_healthy(view, world) || has_lost_blocks(view.chunk, cx.state) || !is_readable {
-            return Err("it lacks a replica, or some of its blocks can't be read");
+        if !may_rebase(view, link, world) {
+            return Err(NOT_READABLE);
         }
         let servers = self.place(view, encoding, gain_percent, world, jobs, cx).ok_or(NO_ROOM)?;
         Ok(ChunkStep::Reseal { parity: encoding.parity, servers })
@@ -1001,7 +1000,12 @@ impl Converter {
             }
             (Order::Thaw | Order::EndThaw, None) => {
                 related_clones(chunk, state).for_each(|related_clone| self.add_begun(related_clone));
-                let bytes = u64::from(link.usage.base_blocks) * BLOCK_BYTES as u64;
+                // Beside a replicated clone, a thaw copies only the extents that the chunk has written to.
+                let has_source = related_clones(chunk, state)
+                    .any(|other| state.chunks().coded().base_link(other).is_none());
+                let most_bytes =
+                    if has_source { u64::from(link.usage.extents) * EXTENT_BYTES } else { u64::MAX };
+                let bytes = most_bytes.min(u64::from(link.usage.base_blocks) * BLOCK_BYTES as u64);
                 self.written.extend(state.chunks().in_sync(chunk).map(|cs| (cs, bytes)));
                 self.seen.remove(&chunk);
                 ChunkStep::Thawed
@@ -1092,6 +1096,13 @@ fn is_healthy(view: &ChunkView, world: &World<'_>) -> bool {
     !view.lacks_minimum()
         && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves())
         && world.servers.phase().knows_files()
+}
+
+fn may_rebase(view: &ChunkView, link: Link, world: &World<'_>) -> bool {
+    let state = world.servers.state;
+    is_healthy(view, world)
+        && !has_lost_blocks(view.chunk, state)
+        && state.chunks().coded().base(link.base).is_some_and(|old| is_readable(old, world.servers))
 }
 
 pub(super) fn is_readable(record: &BaseRecord, servers: Servers<'_>) -> bool {
