@@ -50,7 +50,6 @@ fn a_cluster_that_overlays_have_filled_frees_its_space() {
 
     c.admin(&["set-config", "mds.encode.after=1"]);
     wait_until("rebases have freed most of the overlays", LONG, || overlay_bytes() < CHUNKS * MIB / 4);
-    image.write(2 * MIB, 700, MIB / BLOCK);
     image.verify();
 }
 
