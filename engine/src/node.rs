@@ -12,7 +12,7 @@
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `fairness` | the shares of files and clients that compete |
 //! | `coding` | the way through the layer of erasure coding |
-//! | `counts` | the reports of the space that chunks take |
+//! | `counts`, `reminders` | the reports of the space that chunks take, and the work that the master has left for them |
 //! | `drives` | the report of the server's drives |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `cluster_info` | the feature level and identity of the cluster |
@@ -41,6 +41,7 @@ mod permits;
 mod probes;
 mod progress;
 mod relay;
+mod reminders;
 mod scrubbing;
 mod session;
 

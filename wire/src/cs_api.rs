@@ -111,6 +111,8 @@ pub enum CsRequest {
     /// The answer to [`CsCommand::ReportReplicaWrites`]: what clients have written to this shard through the
     /// primaries on other servers, since its start. Not answered.
     ReplicaWrites { bytes: u64 },
+    /// In place of [`CsRequest::Counts`]. Answered by [`CsReply::Changes`].
+    Changes(Box<crate::space::ChangeReport>),
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
@@ -319,6 +321,7 @@ pub enum CsReply {
         withheld: Vec<ChunkId>,
     },
     Count(Box<crate::space::CountOrder>),
+    Changes(Box<crate::space::ChangeOrder>),
 }
 
 /// How many revoked leases metadata and chunk servers remember, and so the most in a [`CsCommand::Revoke`]. Late writes

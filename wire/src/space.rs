@@ -6,6 +6,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The most counts, changed chunks or queries in one message.
 pub const MAX_COUNTS: usize = 1024;
 
+/// The most reminders in one report.
+pub const MAX_REMINDERS: usize = 256;
+
 /// A chunk to count, and the chunks to compare it with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
 pub struct CountQuery {
@@ -50,6 +53,33 @@ pub struct CountOrder {
     pub has_more: bool,
     /// The next report waits so long.
     pub pause_ms: u32,
+}
+
+/// A chunk or fragment for which the master has work left. A shard keeps it, and hands it to whoever is the master then.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Reminder {
+    pub chunk: ChunkId,
+    /// The shard waits so long.
+    pub after_s: u32,
+    /// It has changed in a way that only a job can tell, and no result of such a job is in the log yet.
+    pub needs_check: bool,
+}
+
+/// A [`CountReport`] with what else may make work for the master. Answered by a [`ChangeOrder`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct ChangeReport {
+    pub counts: CountReport,
+    /// Those of the counted chunks in which a discard may have hidden blocks of the base. No count shows that.
+    pub trimmed: Vec<ChunkId>,
+    /// Those that are due.
+    pub reminders: Vec<Reminder>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct ChangeOrder {
+    pub counts: CountOrder,
+    /// For the report's counts and reminders. The master confirms all others.
+    pub reminders: Vec<Reminder>,
 }
 
 /// The space of a file, or of several, counting one replica.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use wire::coding::CodingReport;
 use wire::cs_api::{ChunkSet, CsCommand, CsReply, CsRequest, ShardHeartbeat};
 use wire::hello::Rules;
+use wire::space::ChangeOrder;
 use wire::{ChunkId, Frame, Kind, decode};
 
 impl CsShard {
@@ -190,20 +191,26 @@ impl CsShard {
                     Some(CsRequest::Suspect { chunks, .. } | CsRequest::Damaged { chunks, .. }) => {
                         self.replication.complaint_refused(&chunks);
                     }
-                    Some(CsRequest::Counts(report)) => self.count_reports.refused(report, io.now()),
+                    Some(report @ (CsRequest::Counts(_) | CsRequest::Changes(_))) => {
+                        self.count_reports.refused(report, io.now())
+                    }
                     Some(request) => tracing::debug!(?request, "refused"),
                     None => {}
                 }
             }
             CsReply::Done if id == JOURNAL_REQUEST => self.start_serving(io),
-            CsReply::Done => {
-                if let Some(CsRequest::MayGiveUp { chunk, epoch }) = self.session.answered(id)
-                    && let Some(store) = self.store.as_mut()
-                {
+            CsReply::Done => match (self.session.answered(id), self.store.as_mut()) {
+                (Some(CsRequest::MayGiveUp { chunk, epoch }), Some(store)) => {
                     self.replication.loss_allowed(chunk, epoch, store, io);
                     self.act(io);
                 }
-            }
+                (Some(CsRequest::Coding(report)), _) => {
+                    if let CodingReport::Suspect { fragment } = *report {
+                        self.suspicion_heard(fragment, io.now());
+                    }
+                }
+                _ => {}
+            },
             CsReply::Settings {
                 scrub_period_s,
                 copy_bytes_per_s,
@@ -244,6 +251,10 @@ impl CsShard {
             }
             CsReply::Vouched { .. } => {} // It concerns only the session.
             CsReply::Count(order) => {
+                let order = ChangeOrder { counts: *order, reminders: Vec::new() };
+                self.mds_reply(io, id, CsReply::Changes(Box::new(order)))
+            }
+            CsReply::Changes(order) => {
                 if self.session.answered(id).is_some() {
                     self.counts_stored(*order, io.now());
                 }

@@ -5,7 +5,7 @@
 //! count as changed.
 //!
 //! Invariant: a chunk counts as [`super::chunks::Chunk::is_counted`] only if the master has a count that began after its last
-//! change.
+//! change, and has no work left for the chunk.
 
 use super::chunks::{Chunk, Chunks};
 use super::pages::cache::{PageId, Waiter};
@@ -13,7 +13,7 @@ use super::pages::map_number;
 use super::{PAGE_EXTENTS, Parts, bits, has_bit};
 use shards::mutant::{Mutant, on};
 use wire::ChunkId;
-use wire::space::{ChunkCount, CountQuery, CountReport, Counted, MAX_COUNTS};
+use wire::space::{ChangeReport, ChunkCount, CountQuery, CountReport, Counted, MAX_COUNTS, Reminder};
 
 /// A step ends after so many map pages.
 const STEP_PAGES: usize = 1024;
@@ -40,7 +40,7 @@ pub(super) struct CountScan {
     counting: Option<Counting>,
     is_reading: bool,
     results: Vec<Counted>,
-    /// The chunks whose counts are on their way to the master. Nothing is counted meanwhile.
+    /// The chunks whose counts or reminders are on their way to the master. Nothing is counted meanwhile.
     sent: Option<Vec<ChunkId>>,
     /// The chunks from this one on have not been looked at since the start.
     sweep: Option<ChunkId>,
@@ -69,7 +69,11 @@ impl CountScan {
     }
 
     /// `None` until the last report is answered.
-    pub fn take_report(&mut self, chunks: &mut Chunks) -> Option<CountReport> {
+    pub fn take_report(
+        &mut self,
+        chunks: &mut Chunks,
+        take_reminders: impl FnOnce() -> Vec<Reminder>,
+    ) -> Option<ChangeReport> {
         if self.sent.is_some() {
             return None;
         }
@@ -79,8 +83,11 @@ impl CountScan {
             self.continue_sweep(chunks, &mut changed);
         }
         let counts: Vec<Counted> = self.results.drain(..self.results.len().min(MAX_COUNTS)).collect();
-        self.sent = Some(counts.iter().map(|counted| counted.query.chunk).collect());
-        Some(CountReport { counts, changed, room: room as u32 })
+        let counted = || counts.iter().map(|counted| counted.query.chunk);
+        let trimmed = counted().filter(|id| chunks.changes.take_trimmed(*id)).collect();
+        let reminders = take_reminders();
+        self.sent = Some(counted().chain(reminders.iter().map(|reminder| reminder.chunk)).collect());
+        Some(ChangeReport { counts: CountReport { counts, changed, room: room as u32 }, trimmed, reminders })
     }
 
     fn continue_sweep(&mut self, chunks: &Chunks, changed: &mut Vec<ChunkId>) {
@@ -89,19 +96,26 @@ impl CountScan {
         for (seen, (id, chunk)) in chunks.starting_at(from).enumerate() {
             if seen == SWEEP_CHUNKS || changed.len() == most {
                 self.sweep = Some(id);
-                return;
+                break;
             }
             changed.extend((!chunk.is_counted && !on(Mutant::StartForgetsChanges)).then_some(id));
         }
     }
 
     /// The master has stored the counts of the last report, and asks for these.
-    pub fn answered(&mut self, chunks: &mut Chunks, queries: Vec<CountQuery>) {
+    pub fn answered(
+        &mut self,
+        chunks: &mut Chunks,
+        queries: Vec<CountQuery>,
+        has_reminder: impl Fn(ChunkId) -> bool,
+    ) {
         for id in self.sent.take().unwrap_or_default() {
             let is_counted_again = self.counting.as_ref().is_some_and(|other| other.query.chunk == id)
                 || self.results.iter().any(|other| other.query.chunk == id);
-            if !is_counted_again && chunks.changes.end_count(id) {
-                chunks.note_counted(id);
+            if has_reminder(id) {
+                chunks.set_counted(id, false);
+            } else if !is_counted_again && chunks.changes.end_count(id) {
+                chunks.set_counted(id, true);
             }
         }
         self.asked.extend(queries);

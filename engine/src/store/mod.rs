@@ -619,13 +619,20 @@ impl Store {
     }
 
     /// `None` until [`Store::counts_stored`] has followed the last report.
-    pub(crate) fn take_count_report(&mut self) -> Option<wire::space::CountReport> {
-        self.count_scan.take_report(&mut self.chunks)
+    pub(crate) fn take_count_report(
+        &mut self,
+        take_reminders: impl FnOnce() -> Vec<wire::space::Reminder>,
+    ) -> Option<wire::space::ChangeReport> {
+        self.count_scan.take_report(&mut self.chunks, take_reminders)
     }
 
     /// The master has answered the last report, and asks for these counts.
-    pub(crate) fn counts_stored(&mut self, queries: Vec<wire::space::CountQuery>) {
-        self.count_scan.answered(&mut self.chunks, queries);
+    pub(crate) fn counts_stored(
+        &mut self,
+        queries: Vec<wire::space::CountQuery>,
+        has_reminder: impl Fn(ChunkId) -> bool,
+    ) {
+        self.count_scan.answered(&mut self.chunks, queries, has_reminder);
     }
 
     // ---- the journal, the cache and the metadata scrub ----

@@ -79,6 +79,10 @@ pub(super) fn share_all(chunks: &mut Chunks, cache: &mut PageCache, from: ChunkI
         cache.list((to, number));
     }
     chunks.changes.note_chunk(to);
+    // The fork inherits the master's measurement of its original.
+    if chunks[original].may_be_trimmed() {
+        chunks.changes.note_trimmed(to);
+    }
     let (chunk, _) = chunks.change(fork);
     (chunk.exists, chunk.partial, chunk.index_dirty) = (exists, partial, true);
 }

@@ -53,7 +53,12 @@ impl Master {
                 }
                 self.progress.shard_reports((cs, shard), own_disk, &requests, self.registry.servers(cx))
             }
-            CsRequest::Counts(report) => self.space.on_report(requester, cs, *report, &self.registry, cx),
+            CsRequest::Counts(report) => {
+                self.space.on_report(requester, cs, *report, &mut self.coding, &self.registry, cx)
+            }
+            CsRequest::Changes(report) => {
+                self.space.on_report(requester, cs, *report, &mut self.coding, &self.registry, cx)
+            }
             CsRequest::Probed(report) => {
                 self.split.probed(requester.conn, &report);
                 self.registry.links.probed(requester.conn, &report);

@@ -47,7 +47,7 @@ impl Master {
         self.schedules.tick(cx);
         self.follow_schedules(cx);
         self.limits.tick(&self.sessions, cx);
-        self.space.tick(&self.registry, cx);
+        self.space.tick(&self.coding, &self.registry, cx);
         self.usage.tick(&self.registry, cx);
         for (cs, change) in
             self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx)

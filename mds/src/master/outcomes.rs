@@ -62,7 +62,7 @@ impl Master {
         }
         let requester = if let Waiter::Client(requester) = &waiter { Some(*requester) } else { None };
         self.limits.applied(index, requester, &outcome, &self.sessions, cx);
-        self.space.applied(&outcome.changes, &self.registry, cx);
+        self.space.applied(&outcome.changes, &mut self.coding, &self.registry, cx);
         self.usage.applied(&outcome.changes, cx.state);
         self.schedules.note_changes(&outcome.changes.schedules);
         match (waiter, outcome.reply, &outcome.effects[..]) {

@@ -24,6 +24,8 @@ pub struct Changes {
     pub space: Vec<(FileId, u32)>,
     /// Files and directories that may have another path.
     pub moved: Vec<FileId>,
+    /// Files and directories whose `encoding` was set or removed.
+    pub encodings: Vec<FileId>,
 }
 
 /// An answer; maps still lack addresses, which only the master knows.

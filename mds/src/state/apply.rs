@@ -77,7 +77,8 @@ impl State {
         space.extend(resized_by(command).filter(has_grown).map(|file| (file, super::ALL_INDEXES)));
         let entry = |(parent, name)| self.namespace.entry(parent, name).ok().flatten();
         let moved = names_given_by(command).into_iter().flatten().filter_map(entry).collect();
-        Outcome { reply, effects, changes: super::Changes { schedules, space, moved } }
+        let encodings = self.namespace.properties_mut().take_encoding_changes();
+        Outcome { reply, effects, changes: super::Changes { schedules, space, moved, encodings } }
     }
 
     pub(super) fn tables<'a>(&'a mut self, effects: &'a mut Vec<Effect>) -> Tables<'a> {

@@ -139,6 +139,10 @@ pub enum Mutant {
     ReuseSourcePages,
     /// A chunk server that starts does not report the chunks whose counts the master lacks.
     StartForgetsChanges,
+    /// A chunk server does not report that a discard has hidden blocks of a base.
+    TrimsGoUnreported,
+    /// A chunk server takes a change for confirmed although the master has work left for it.
+    ForgetReminders,
     /// The master goes on with the count of a fork although its original has been deleted.
     CountIgnoresOriginal,
     /// Each client gets the whole limit of a directory.

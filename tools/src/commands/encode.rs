@@ -51,9 +51,10 @@ struct Subject {
 }
 
 impl Subject {
+    /// Only the master can tell whether a coded chunk is worth a rebase.
     fn has_work(&self) -> bool {
         let Progress { encoding, chunks, coded, pending, .. } = self.progress;
-        pending > 0 || encoding.is_some() && coded < chunks
+        pending > 0 || coded > 0 || encoding.is_some() && chunks > 0
     }
 
     fn chunks_left(&self) -> u64 {

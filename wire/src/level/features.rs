@@ -34,6 +34,8 @@ features! {
     L10 TokenPurposes "a token with one purpose";
     L10 OpenTargetWarning "the warning about open iSCSI targets";
     L10 AutomaticTrash "the value auto";
+    L10 Reminders "reminding the master of unfinished work";
+    L10 QuorumLayoutWarning "the warning about the places of metadata servers";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";
 }

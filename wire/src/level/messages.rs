@@ -67,9 +67,12 @@ message_levels! {
     }
     ClientNote {}
     CsRequest {
+        Self::Changes(_) => L10,
         Self::Archive(reply) if matches!(**reply, ArchiveReply::HashedSlots { .. }) => L10,
     }
-    CsReply {}
+    CsReply {
+        Self::Changes(_) => L10,
+    }
     CsCommand {
         Self::Archive(command) if matches!(**command, ArchiveCommand::WriteHashed { .. }) => L10,
     }

@@ -24,8 +24,20 @@ fn log_hashes() -> Vec<Sample> {
     ]
 }
 
+fn reminders() -> Vec<Sample> {
+    use crate::space::{ChangeOrder, ChangeReport, CountOrder, CountReport, Reminder};
+    let reminders = vec![Reminder { chunk: crate::ChunkId(1), after_s: 2, needs_check: true }];
+    let counts = CountReport { room: 3, ..CountReport::default() };
+    let report = ChangeReport { counts, trimmed: vec![crate::ChunkId(4)], reminders: reminders.clone() };
+    let order = ChangeOrder { counts: CountOrder { pause_ms: 5, ..CountOrder::default() }, reminders };
+    vec![
+        sample("CsRequest::Changes", CsRequest::Changes(Box::new(report))),
+        sample("CsReply::Changes", crate::cs_api::CsReply::Changes(Box::new(order))),
+    ]
+}
+
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), tokens(), super::mirrors::guard_samples()].concat()
+    [log_hashes(), reminders(), tokens(), super::mirrors::guard_samples()].concat()
 }
 
 fn tokens() -> Vec<Sample> {

@@ -1,5 +1,6 @@
 //! Which chunks have changed since the master has got their counts, and what the count scan (count_scan.rs) need not read again.
 
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -38,6 +39,8 @@ pub struct Changes {
     reported: ChunkId,
     /// Chunks that have not changed since their count began.
     unchanged: BTreeSet<ChunkId>,
+    /// Overlays whose header may have changed since their last count was reported.
+    trimmed: BTreeSet<ChunkId>,
     compared: ByNumber<ChunkId, Compared>,
 }
 
@@ -52,6 +55,16 @@ impl Changes {
     pub fn note_remapped(&mut self, id: ChunkId, number: u32) {
         self.note_chunk(id);
         self.compared.get_mut(&id).into_iter().for_each(|compared| compared.set(number, None));
+    }
+
+    pub fn note_trimmed(&mut self, id: ChunkId) {
+        if !on(Mutant::TrimsGoUnreported) {
+            self.trimmed.insert(id);
+        }
+    }
+
+    pub fn take_trimmed(&mut self, id: ChunkId) -> bool {
+        self.trimmed.remove(&id)
     }
 
     pub fn has_unreported(&self) -> bool {
@@ -98,6 +111,7 @@ impl Changes {
     pub fn forget(&mut self, id: ChunkId) {
         self.unreported.remove(&id);
         self.unchanged.remove(&id);
+        self.trimmed.remove(&id);
         self.compared.remove(&id);
     }
 }

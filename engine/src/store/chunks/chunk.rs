@@ -48,7 +48,7 @@ pub struct Chunk {
     pub cold_pages: u32,
     /// A fork has got its pages since the start.
     pub was_forked: bool,
-    /// The master has a count of its extents, and none of them has got another place since.
+    /// The master has a count of its extents, none of them has got another place since, and no work is left for it.
     pub is_counted: bool,
 
     pub overlay: Overlay,
@@ -392,6 +392,11 @@ impl Chunk {
     /// Drops the waiting blocks of a range.
     pub fn forget_overlay(&mut self, blocks: &Range<u32>, backlog: &mut Backlog) {
         self.overlay.remove_if(blocks.clone(), backlog, |_, _| true);
+    }
+
+    /// Whether the master may not know of a discard that has hidden blocks of a base.
+    pub fn may_be_trimmed(&self) -> bool {
+        !self.is_counted && self.info.epoch.may_have_base()
     }
 
     /// A bit mask of the map pages that a discard of these blocks changes.

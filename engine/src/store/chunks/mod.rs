@@ -188,6 +188,9 @@ impl Chunks {
             partial,
             ..Chunk::default()
         };
+        if chunk.may_be_trimmed() {
+            self.changes.note_trimmed(id);
+        }
         self.table.insert(chunk);
         Ok(())
     }
@@ -306,11 +309,11 @@ impl Chunks {
         }
     }
 
-    /// The master has the count of a chunk. The index says so from the next checkpoint on, which this does not cause.
-    pub fn note_counted(&mut self, id: ChunkId) {
-        if self.get(id).is_some_and(|chunk| !chunk.is_counted) {
+    /// Whether the master has confirmed a chunk. The index says so from the next checkpoint on, which this does not cause.
+    pub fn set_counted(&mut self, id: ChunkId, is_counted: bool) {
+        if self.get(id).is_some_and(|chunk| chunk.is_counted != is_counted) {
             let (chunk, _) = self.change(id);
-            (chunk.is_counted, chunk.index_dirty) = (true, true);
+            (chunk.is_counted, chunk.index_dirty) = (is_counted, true);
         }
     }
 

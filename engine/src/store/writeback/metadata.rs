@@ -15,6 +15,7 @@ use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind, WordTable
 use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit, legacy, sharing};
 use shards::Buf;
 use std::collections::BTreeSet;
+use wire::coding::VISIBLE_BLOCK;
 
 pub struct Encoder {
     checkpoint: CheckpointId,
@@ -139,9 +140,14 @@ impl Encoder {
         let chunk = parts.chunks.held(handle);
         chunk.index_dirty = true;
         chunk.note_partial_extents(number);
-        if chunk.pages.get(number).is_some_and(|page| page.is_remapped()) {
+        // A discard of coded data rewrites one block of the overlay in place.
+        let is_trimmed = number == VISIBLE_BLOCK / PAGE_BLOCKS && chunk.info.epoch.may_have_base();
+        if is_trimmed || chunk.pages.get(number).is_some_and(|page| page.is_remapped()) {
             chunk.is_counted = false;
             parts.chunks.changes.note_remapped(id, number);
+            if is_trimmed {
+                parts.chunks.changes.note_trimmed(id);
+            }
         }
         let chunk = parts.chunks.held(handle);
         let page = chunk.pages.get_mut(number).expect("changed pages are in memory");

@@ -70,6 +70,8 @@ pub struct Coded {
     births: CowMap<ChunkId, u64>,
     /// The disk that each base was sealed from, from feature level 10 on. It may be gone.
     disks: CowMap<ChunkId, FileId>,
+    /// The chunks whose conversion has begun and not ended.
+    converting: CowSet<ChunkId>,
     /// Base and chunk.
     users: CowSet<(ChunkId, ChunkId)>,
     copies: CowSet<(CsId, ChunkId)>,
@@ -129,6 +131,19 @@ impl Coded {
     /// The newest id whose age is known, with its time.
     pub fn last_birth(&self) -> Option<(ChunkId, u64)> {
         self.births.get_prev(&ChunkId(u64::MAX)).map(|(id, at_ms)| (*id, *at_ms))
+    }
+
+    /// The chunks behind this one that are being sealed, attached, rebased, thawed or confirmed.
+    pub fn converting_after(&self, after: ChunkId) -> impl Iterator<Item = ChunkId> {
+        self.converting.range(ChunkId(after.0 + 1)..).copied()
+    }
+
+    fn note_stage(&mut self, chunk: ChunkId) {
+        let is_staged = self.base_link(chunk).is_some_and(|link| link.stage != Stage::Coded);
+        match is_staged || self.rebases.contains_key(&chunk) {
+            true => _ = self.converting.insert(chunk),
+            false => _ = self.converting.remove(&chunk),
+        }
     }
 
     pub fn link_count(&self) -> usize {
@@ -267,6 +282,7 @@ impl Coded {
         } else {
             self.data_extents.remove(&chunk);
         }
+        self.note_stage(chunk);
         old.map(|old| old.base).filter(|base| self.is_unused(*base))
     }
 
@@ -277,6 +293,7 @@ impl Coded {
             self.users.insert((rebase.to, chunk));
             self.rebases.insert(chunk, rebase);
         }
+        self.note_stage(chunk);
         old.map(|old| old.to).filter(|base| self.is_unused(*base))
     }
 

@@ -47,6 +47,8 @@ pub struct Properties {
     quota_changes: Vec<FileId>,
     /// The files that have another value of [`OF_BASE_POLICIES`], or inherit from another directory, since the last tick.
     policy_changes: Vec<FileId>,
+    /// The files that have another encoding since the last [`Properties::take_encoding_changes`].
+    encoding_changes: Vec<FileId>,
 }
 
 impl Properties {
@@ -116,6 +118,7 @@ impl Properties {
         }
         if OF_BASE_POLICIES.contains(&name) && self.own(file, name) != value {
             self.note_policy_change(file);
+            self.encoding_changes.extend((name == wire::property::ENCODING).then_some(file));
         }
         let key = (file, SmolStr::new(name));
         match value {
@@ -144,6 +147,10 @@ impl Properties {
 
     pub(in crate::state) fn take_schedule_changes(&mut self) -> Vec<FileId> {
         std::mem::take(&mut self.schedule_changes)
+    }
+
+    pub(in crate::state) fn take_encoding_changes(&mut self) -> Vec<FileId> {
+        std::mem::take(&mut self.encoding_changes)
     }
 
     pub(in crate::state) fn take_quota_changes(&mut self) -> Vec<FileId> {

@@ -1,10 +1,13 @@
 //! Makes chunks follow their `encoding`: seals those that are old enough, and rebases or thaws those that writes have made dear.
 //!
-//! A slow scan asks the primaries for the last sequences of the chunks that are coded or are to be. A chunk is idle while
-//! its sequence stays the same, and an overlay is measured when it has changed.
+//! The shards' [`reports`] tell which chunks are due. As a safety net, a slow scan asks the primaries for the last sequences of
+//! the chunks that are coded or are to be. A chunk is idle while its sequence stays the same, and an overlay is measured when
+//! it has changed.
 //!
 //! Invariant: only the master that has proposed a base orders its fragments to be written, and only once. A second try
 //! could mix other contents into them.
+
+mod reports;
 
 use super::allowance::Allowances;
 use super::backlog::Backlog;
@@ -61,6 +64,7 @@ const MAX_DOUBLINGS: u8 = 6;
 /// The event log tells of a chunk when so many of its jobs have failed in a row.
 const TELL_AT_FAILURES: u32 = 6;
 
+const NO_REBASE: &str = "a new base needs all its replicas, and enough servers with room";
 const OTHER_BASE: &str = "its header names another base than the master";
 
 /// `encode --wait` gives up on a chunk after so many. They take 16 s, which is enough for a chunk server to restart.
@@ -140,6 +144,8 @@ struct Seen {
     is_settled: bool,
     /// Its last seal has found too little data. A survey that shows an earlier write does not change that.
     was_too_small: bool,
+    /// The epoch of a measurement that has begun after the last report of a change.
+    measured_at: Option<Epoch>,
     round: u64,
 }
 
@@ -170,6 +176,7 @@ pub(super) struct Converter {
     awaits_index: BTreeMap<ChunkId, u64>,
     /// Chunks whose base this master has proposed and not yet ordered, with the shard that is to write it.
     proposed: BTreeMap<ChunkId, ConnId>,
+    resumed: reports::Resumed,
     /// The last chunk that the scan has read.
     scanned: ChunkId,
     scan_at: Timestamp,
@@ -327,13 +334,20 @@ impl Converter {
         }
     }
 
+    /// The head of a chunk's line, while `pstorage encode` waits for both. Its rebase would take the chunk along.
+    fn hurried_head(&self, chunk: ChunkId, state: &State) -> Option<ChunkId> {
+        self.hurried.get(&chunk)?;
+        oldest_on_base(chunk, state).filter(|head| self.hurried.contains(head))
+    }
+
     /// See [`wire::coding::CodingReply::Failures`].
     pub fn failures(&self, file: FileId, jobs: &Jobs, state: &State) -> u64 {
         let mut failures = 0;
         let mut base_policies = queries::BasePolicies::new(state);
         for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
             if self.hurried.contains(&chunk) {
-                if jobs.failures(chunk) < GIVE_UP_AT_FAILURES {
+                let of_head = self.hurried_head(chunk, state).map_or(0, |head| jobs.failures(head));
+                if jobs.failures(chunk).max(of_head) < GIVE_UP_AT_FAILURES {
                     return 0;
                 }
                 failures += 1;
@@ -505,8 +519,15 @@ impl Converter {
                 self.backlog.end_wait(shard.1, chunk);
                 match self.reseal(&view, link, gain_percent, world, cx) {
                     Some(step) => step,
+                    None if self.hurried.contains(&chunk) => {
+                        self.failed(chunk, order, NO_REBASE, jobs, cx);
+                        return Outlook::Again;
+                    }
                     None => return Outlook::Done,
                 }
+            }
+            (Order::Measure, _) if is_measured && self.hurried_head(chunk, state).is_some() => {
+                return Outlook::Again;
             }
             (Order::Measure, _) if is_measured => return Outlook::Done,
             (Order::Rebase(to), _) if cost::is_unwanted(link, wish, state) || is_lost(to, world) => {
@@ -771,7 +792,14 @@ impl Converter {
                 let since = cx.now();
                 self.seen.insert(
                     chunk,
-                    Seen { sequence, since, is_settled, was_too_small: is_settled, round: self.round },
+                    Seen {
+                        sequence,
+                        since,
+                        is_settled,
+                        was_too_small: is_settled,
+                        round: self.round,
+                        measured_at: None,
+                    },
                 );
                 Ok(Some(CodingOp::Sealed { chunk, base, sealed: None }))
             }
@@ -809,6 +837,9 @@ impl Converter {
     ) -> Result<Option<CodingOp>, String> {
         if base.as_ref().is_some_and(|base| !base.is_valid()) || !equal.is_valid() {
             return Err(OTHER_BASE.into());
+        }
+        if let Some(seen) = self.seen.get_mut(&chunk).filter(|seen| seen.is_settled) {
+            seen.measured_at = Some(epoch);
         }
         let usage = usage.into();
         let measured =

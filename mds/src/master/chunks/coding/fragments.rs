@@ -120,6 +120,8 @@ pub(super) struct Rebuilder {
     changed: BTreeSet<ChunkId>,
     /// Fragments to verify, and whether their data is to be read.
     unconfirmed: BTreeMap<ChunkId, bool>,
+    /// Fragments that were reported as damaged, and whether a job has ended for them since.
+    suspects: BTreeMap<ChunkId, bool>,
     /// So many of each server's newest fragments are to be verified once all its shards are up.
     unconfirmed_servers: BTreeMap<CsId, usize>,
     /// Bases that a recovery has found, and whose fragments were verified since.
@@ -151,6 +153,29 @@ impl Rebuilder {
         if is_change && !jobs.is_running(fragment) {
             self.unconfirmed.insert(fragment, true);
         }
+        self.note_suspect(fragment);
+    }
+
+    fn note_suspect(&mut self, fragment: ChunkId) {
+        if self.suspects.len() >= MAX_TODO {
+            self.suspects.retain(|_, is_verified| !*is_verified);
+        }
+        self.suspects.insert(fragment, false);
+    }
+
+    /// A shard reminds of a fragment that it has reported, perhaps to another master. Returns whether it is yet to be verified.
+    pub fn awaits_verification(&mut self, fragment: ChunkId, state: &State) -> bool {
+        let base = state.chunks().coded().base_with(fragment);
+        if base.is_none_or(|(_, record, nth)| record.fragments[nth].is_damaged) {
+            self.suspects.remove(&fragment);
+            return false;
+        }
+        let is_verified = self.suspects.get(&fragment) == Some(&true);
+        if !is_verified {
+            self.unconfirmed.insert(fragment, true);
+            self.note_suspect(fragment);
+        }
+        !is_verified
     }
 
     pub fn unconfirm_server(&mut self, cs: CsId, newest: usize) {
@@ -385,6 +410,7 @@ impl Rebuilder {
         let Some((base, record, nth)) = cx.state.chunks().coded().base_with(id) else { return }; // It was deleted.
         let (fragment, moves) = (record.fragments[nth], record.fragments[nth].next == Some(on));
         self.look_at(base);
+        self.suspects.entry(id).and_modify(|is_verified| *is_verified = true);
         let step = match end {
             JobEnd::Rebuilt { blocks } => {
                 jobs.forget_failures(id);

@@ -46,11 +46,41 @@ use spread::{lack_of_domains, lack_of_places};
 use std::collections::BTreeMap;
 use wire::coding::{CodingReport, Place, PlacedBase};
 use wire::cs_api::{ChunkReport, CsReply};
+use wire::space::Reminder;
 use wire::{ChunkId, CsId, Epoch, Status};
 
 /// A restart has this many of a server's fragments verified, the newest. A new master has all servers to ask.
 const VERIFIED_AT_RESTART: usize = 1024;
 const VERIFIED_BY_NEW_MASTER: usize = 64;
+
+/// While work for a chunk is due, the pause between its reminders doubles within these limits.
+const RETRY_S: std::ops::RangeInclusive<u32> = 2..=900;
+
+/// What a shard has reported of a chunk or fragment.
+#[derive(Clone, Copy)]
+pub enum Notice {
+    /// The state has its count. `is_new`: that differs from the one before.
+    Counted {
+        chunk: ChunkId,
+        is_new: bool,
+        is_trimmed: bool,
+    },
+    Reminded(Reminder),
+}
+
+impl Notice {
+    fn chunk(self) -> ChunkId {
+        let (Notice::Counted { chunk, .. } | Notice::Reminded(Reminder { chunk, .. })) = self;
+        chunk
+    }
+}
+
+fn retry_after_s(notice: Notice) -> u32 {
+    match notice {
+        Notice::Counted { .. } => *RETRY_S.start(),
+        Notice::Reminded(last) => last.after_s.saturating_mul(2).clamp(*RETRY_S.start(), *RETRY_S.end()),
+    }
+}
 
 /// The chunk servers at one moment.
 struct World<'a> {
@@ -154,6 +184,7 @@ impl Coding {
         }
         let world = World { servers: registry.servers(cx), pool, may_place };
         chunks::note_births(&mut self.jobs, cx);
+        self.converter.resume(cx.state, cx.now());
         self.converter.scan(registry, budget, cx);
         self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), budget, cx);
         self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
@@ -163,6 +194,21 @@ impl Coding {
     /// The fragments that were made on new servers since the last call, and how many are being made.
     pub fn take_rebuilt(&mut self) -> (Vec<Copied>, usize) {
         (std::mem::take(&mut self.rebuilder.rebuilt), self.jobs.moving_fragments())
+    }
+
+    /// Begins the work that is due. Returns the reminder that the shard is to keep; `None` confirms what it has reported.
+    pub fn on_notice(&mut self, notice: Notice, servers: Servers<'_>, cx: &Context<'_>) -> Option<Reminder> {
+        let chunk = notice.chunk();
+        if cx.state.chunks().contains(chunk) {
+            return self.converter.on_notice(notice, servers, cx);
+        }
+        let reminder = Reminder { chunk, after_s: retry_after_s(notice), needs_check: true };
+        self.rebuilder.awaits_verification(chunk, cx.state).then_some(reminder)
+    }
+
+    /// Whether a chunk will need a job that is not on its way yet.
+    pub fn has_unlisted_work(&self, chunk: ChunkId, servers: Servers<'_>, cx: &Context<'_>) -> bool {
+        self.converter.has_unlisted_work(chunk, servers, cx)
     }
 
     pub fn base_changed(&mut self, base: ChunkId) {

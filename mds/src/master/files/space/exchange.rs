@@ -1,19 +1,22 @@
 //! The master's side of the exchange of counts with each shard. All replicas of a chunk say that it has changed, and one
 //! is asked to count it.
 //!
-//! Invariant: a report is answered only when its counts are in the log, because the shard then takes them for stored.
+//! Invariant: a report is answered only when its counts are in the log, because the shard then takes them for stored. The
+//! answer has a reminder for each chunk with work left.
 
+use crate::master::chunks::coding::{Coding, Notice};
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Requester;
 use crate::server::{Context, Waiter};
 use crate::state::queries::space::count_query;
+use crate::state::queries::uses_coding;
 use crate::state::{Command, Internal, SpaceOp, StoredCount};
 use shards::ConnId;
 use shards::numbers::ByNumber;
 use std::collections::{BTreeSet, VecDeque};
 use wire::cs_api::{CsCommand, CsReply};
-use wire::space::{CountOrder, CountReport, MAX_COUNTS};
+use wire::space::{ChangeOrder, ChangeReport, CountOrder, CountReport, MAX_COUNTS, MAX_REMINDERS};
 use wire::{ChunkId, CsId};
 
 /// The pause between a shard's reports grows with the number of servers, so that the master gets some hundreds a second.
@@ -29,6 +32,26 @@ struct Pending {
     changed: Vec<ChunkId>,
     room: usize,
     counts: Vec<(ChunkId, StoredCount)>,
+    notices: Vec<Notice>,
+    keeps_reminders: bool,
+}
+
+/// A shard's report, and whether it has come as [`wire::cs_api::CsRequest::Changes`].
+pub struct Report {
+    pub changes: ChangeReport,
+    pub keeps_reminders: bool,
+}
+
+impl From<CountReport> for Report {
+    fn from(counts: CountReport) -> Report {
+        Report { changes: ChangeReport { counts, ..ChangeReport::default() }, keeps_reminders: false }
+    }
+}
+
+impl From<ChangeReport> for Report {
+    fn from(changes: ChangeReport) -> Report {
+        Report { changes, keeps_reminders: true }
+    }
 }
 
 #[derive(Default)]
@@ -51,11 +74,12 @@ impl Exchange {
         &mut self,
         requester: Requester,
         cs: CsId,
-        report: CountReport,
+        Report { changes, keeps_reminders }: Report,
+        coding: &mut Coding,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
-        let CountReport { counts, mut changed, room } = report;
+        let ChangeReport { counts: CountReport { counts, mut changed, room }, trimmed, reminders } = changes;
         let chunks = cx.state.chunks();
         changed.truncate(MAX_COUNTS);
         let (valid, stale): (Vec<_>, Vec<_>) = counts
@@ -64,11 +88,23 @@ impl Exchange {
             .partition(|counted| chunks.in_sync(counted.query.chunk).any(|other| other == cs));
         self.want(stale.into_iter().map(|counted| counted.query.chunk), registry, cx);
         let counts = valid.into_iter().map(|counted| (counted.query.chunk, StoredCount::new(counted)));
-        let counts: Vec<_> =
-            counts.filter(|(chunk, count)| chunks.count_of(*chunk) != Some(*count)).collect();
-        let pending = Pending { requester, cs, changed, room: MAX_COUNTS.min(room as usize), counts };
+        let mut counts: Vec<_> = counts.collect();
+        let is_new = |(chunk, count): &(ChunkId, StoredCount)| chunks.count_of(*chunk) != Some(*count);
+        let mut notices = Vec::new();
+        if uses_coding(cx.state) {
+            let trimmed = BTreeSet::from_iter(trimmed.into_iter().take(MAX_COUNTS));
+            notices.extend(counts.iter().map(|counted @ &(chunk, _)| Notice::Counted {
+                chunk,
+                is_new: is_new(counted),
+                is_trimmed: trimmed.contains(&chunk),
+            }));
+            notices.extend(reminders.into_iter().take(MAX_REMINDERS).map(Notice::Reminded));
+        }
+        counts.retain(is_new);
+        let room = MAX_COUNTS.min(room as usize);
+        let pending = Pending { requester, cs, changed, room, counts, notices, keeps_reminders };
         match pending.counts.is_empty() {
-            true => self.answer(pending, registry, cx),
+            true => self.answer(pending, coding, registry, cx),
             false => self.unproposed.push(pending),
         }
     }
@@ -92,23 +128,31 @@ impl Exchange {
     }
 
     /// Answers the reports whose entries are applied. Returns the chunks that have new counts.
-    pub fn answer_stored(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) -> Vec<ChunkId> {
+    pub fn answer_stored(
+        &mut self,
+        coding: &mut Coding,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) -> Vec<ChunkId> {
         let mut counted = Vec::new();
         while self.proposed.front().is_some_and(|(index, _)| *index <= cx.state.applied()) {
             let (_, pending) = self.proposed.pop_front().expect("it is the first");
             counted.extend(pending.counts.iter().map(|(chunk, _)| *chunk));
-            self.answer(pending, registry, cx);
+            self.answer(pending, coding, registry, cx);
         }
         counted
     }
 
     fn answer(
         &mut self,
-        Pending { requester, cs, changed, room, .. }: Pending,
+        Pending { requester, cs, changed, room, notices, keeps_reminders, .. }: Pending,
+        coding: &mut Coding,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
         let servers = registry.servers(cx);
+        let reminders =
+            notices.into_iter().filter_map(|notice| coding.on_notice(notice, servers, cx)).collect();
         let is_its = |chunk: &ChunkId| counter(*chunk, servers).is_some_and(|(other, _)| other == cs);
         let mut chunks: Vec<ChunkId> = changed.into_iter().filter(is_its).collect();
         let mut wanted = self.wanted.remove(&requester.conn).unwrap_or_default();
@@ -123,7 +167,12 @@ impl Exchange {
         }
         let servers = registry.server_count() as u32;
         let pause_ms = (servers * PAUSE_MS_PER_SERVER).clamp(*PAUSE_MS.start(), *PAUSE_MS.end());
-        cx.reply_cs(requester, &CsReply::Count(Box::new(CountOrder { queries, has_more, pause_ms })));
+        let counts = CountOrder { queries, has_more, pause_ms };
+        let reply = match keeps_reminders {
+            true => CsReply::Changes(Box::new(ChangeOrder { counts, reminders })),
+            false => CsReply::Count(Box::new(counts)),
+        };
+        cx.reply_cs(requester, &reply);
     }
 
     pub fn want(

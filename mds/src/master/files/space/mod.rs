@@ -3,25 +3,28 @@
 //! | part | owns |
 //! |---|---|
 //! | `exchange` | the reports of the shards, and the counts that are wanted of each |
+//! | `review` | the chunks that a change of the metadata may have made due for a conversion |
 //! | `sums` | the files whose sums are outdated, and the partial sums of those that are being written |
 //!
 //! Nothing here has to outlive the master: a shard repeats its report until the counts are in the log, and a new master sums
 //! all files anew, in the background.
 
 mod exchange;
+mod review;
 mod sums;
 
+use crate::master::chunks::coding::Coding;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::server::Requester;
 use crate::state::Changes;
 use shards::ConnId;
 use wire::CsId;
-use wire::space::CountReport;
 
 #[derive(Default)]
 pub struct SpaceWatch {
     exchange: exchange::Exchange,
+    review: review::Review,
     sums: sums::Sums,
 }
 
@@ -30,21 +33,31 @@ impl SpaceWatch {
         &mut self,
         requester: Requester,
         cs: CsId,
-        report: CountReport,
+        report: impl Into<exchange::Report>,
+        coding: &mut Coding,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
-        self.exchange.on_report(requester, cs, report, registry, cx);
+        self.exchange.on_report(requester, cs, report.into(), coding, registry, cx);
     }
 
-    pub fn applied(&mut self, changes: &Changes, registry: &CsRegistry, cx: &mut Context<'_>) {
+    pub fn applied(
+        &mut self,
+        changes: &Changes,
+        coding: &mut Coding,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) {
         changes.space.iter().for_each(|&(file, index)| self.sums.note(file, index, cx.state, cx.now()));
-        self.sums.note_counted(self.exchange.answer_stored(registry, cx));
+        self.review.note(changes, cx.state);
+        self.sums.note_counted(self.exchange.answer_stored(coding, registry, cx));
     }
 
-    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+    pub fn tick(&mut self, coding: &Coding, registry: &CsRegistry, cx: &mut Context<'_>) {
         if cx.state.recovery().is_none() && !registry.is_old_copy() {
-            let wanted = self.sums.tick(cx);
+            let mut wanted = self.sums.tick(cx);
+            let (reviewed, servers) = (self.review.next(cx.state), registry.servers(cx));
+            wanted.extend(reviewed.into_iter().filter(|chunk| coding.has_unlisted_work(*chunk, servers, cx)));
             self.exchange.want(wanted, registry, cx);
         }
         self.exchange.store(cx);
