@@ -41,6 +41,9 @@ codes! {
          replace the server (rm-mds, then add-mds on another disk)";
     QuorumAtRisk "QUORUM_AT_RISK" Error
         "bring the missing metadata servers back, or replace them, before any other work";
+    QuorumLayout "QUORUM_LAYOUT" Warning
+        "move or add metadata servers (add-mds, rm-mds) until each of these has less than half of them; with only two rooms \
+         or hosts, keep one in each, and run 'pstorage join TOKEN --witness' on a machine elsewhere";
     MdsLagging "MDS_LAGGING" Warning
         "check the disks and the network of these servers";
     MdsDiskFull "MDS_DISK_FULL" Warning

@@ -7,7 +7,7 @@ use wire::archive::ArchiveStat;
 use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{Export, HostService, MdsInfo, Versions, WaitingFile};
+use wire::mds_api::{Export, HostService, MdsInfo, MdsSite, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`.
@@ -67,6 +67,10 @@ pub struct Facts {
     pub policies: Vec<(Policy, String)>,
     pub sites: Option<crate::TwoSites>,
     pub witnesses: Vec<MdsId>,
+    /// Where the metadata servers say that they run.
+    pub mds_places: Vec<MdsSite>,
+    /// False during an upgrade, which goes on to the next host only while the cluster is healthy.
+    pub checks_quorum_layout: bool,
     /// That of the root, whose other attributes are in `stat`.
     pub per_domain: u8,
     /// Each encoding that is set, with the policy and the path of a file or directory that has it.
@@ -194,6 +198,10 @@ impl Facts {
 
     pub(crate) fn is_down(&self, mds: &MdsInfo) -> bool {
         !mds.available && !self.stalled_mds.contains(&mds.mds) && !self.cut_mds.contains(&mds.mds)
+    }
+
+    pub(crate) fn place_of(&self, mds: MdsId) -> Option<&MdsSite> {
+        self.mds_places.iter().find(|place| place.mds == mds)
     }
 
     pub(crate) fn cut_at(&self, cs: CsId) -> Option<IpAddr> {

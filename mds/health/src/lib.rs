@@ -7,7 +7,8 @@
 //! [`overview`] adds the hosts, and one statement for all conditions that follow from servers that are down.
 //!
 //! A condition is a fault that exists now. A mere risk, such as a cluster with one metadata server, is left to `doctor`.
-//! The exception is a lack of room for a rebuild, which comes about while nobody changes anything.
+//! The exceptions are a lack of room for a rebuild, which comes about while nobody changes anything, and a layout that does not
+//! give the protection that the attributes ask for.
 
 mod cause;
 mod code;
@@ -19,6 +20,7 @@ mod master_paths;
 mod network;
 mod outage;
 mod policy;
+mod quorum;
 mod rules;
 mod sites;
 

@@ -236,7 +236,13 @@ mod tests {
             s.cs[2].shard_addrs.clear();
             f.mds_nodes = vec![(MdsId(3), "Host3".into())];
         });
-        assert_eq!(under_new_master, Some(outage));
+        assert_eq!(under_new_master.as_ref(), Some(&outage));
+        let without_keys = after(|s, f| {
+            s.cs[2].shard_addrs.clear();
+            let (host, room) = ("host3".into(), String::new());
+            f.mds_places = vec![wire::mds_api::MdsSite { mds: MdsId(3), host, room, witness: false }];
+        });
+        assert_eq!(without_keys, Some(outage));
         assert_eq!(after(|s, _| s.status = "unknown".into()), None);
         assert_eq!(after(|s, _| *s = healthy().0), None);
     }

@@ -37,6 +37,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     rules.metadata_servers();
     if knows_servers {
         rules.raised.extend(crate::sites::conditions(stat, facts));
+        rules.raised.extend(crate::quorum::condition(stat, facts));
         rules.chunk_servers();
         rules.paths();
         rules.identities();

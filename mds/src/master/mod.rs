@@ -28,7 +28,7 @@ mod queries;
 pub mod reads;
 mod requests;
 pub mod servers;
-mod sites;
+pub mod sites;
 mod waiting;
 
 pub use waiting::Request;

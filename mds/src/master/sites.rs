@@ -4,7 +4,7 @@ use super::Master;
 use super::servers::changes::Change;
 use crate::server::site_reports::change_of_place;
 use crate::server::{Context, Requester};
-use crate::state::{Internal, Site, SiteOp, TwoSites};
+use crate::state::{Internal, Site, SiteOp, State, TwoSites};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::MdsId;
@@ -39,14 +39,10 @@ impl Master {
 
     pub(super) fn sites_stat(&self, cx: &Context<'_>) -> SitesStat {
         let cluster = cx.state.cluster();
-        let of_mds = |(mds, _)| {
-            let place = cluster.place_of(mds).cloned().unwrap_or_default();
-            MdsSite { mds, host: place.host, room: place.room, witness: place.is_witness }
-        };
         let both = |sites| Site::BOTH.map(|site| self.site_stat(site, sites, cx)).to_vec();
         SitesStat {
             sites: cluster.two_sites().map(both).unwrap_or_default(),
-            mds: cluster.mds_list().map(of_mds).collect(),
+            mds: mds_places(cx.state),
             preferred: cluster.preferred_site().map(String::from),
             connected_ms_ago: self.split.connected_at().map(|at| cx.now().since(at).as_millis() as u64),
         }
@@ -72,6 +68,14 @@ impl Master {
             hosts: hosts.into_iter().cloned().collect(),
         }
     }
+}
+
+pub fn mds_places(state: &State) -> Vec<MdsSite> {
+    let of_mds = |(mds, _)| {
+        let place = state.cluster().place_of(mds).cloned().unwrap_or_default();
+        MdsSite { mds, host: place.host, room: place.room, witness: place.is_witness }
+    };
+    state.cluster().mds_list().map(of_mds).collect()
 }
 
 pub(super) fn set_preferred(requester: Requester, site: String, cx: &mut Context<'_>) {

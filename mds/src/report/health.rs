@@ -106,6 +106,8 @@ impl Report<'_, '_> {
                 .map(|info| info.mds)
                 .filter(|id| cx.state.cluster().is_witness(*id))
                 .collect(),
+            mds_places: crate::master::sites::mds_places(cx.state),
+            checks_quorum_layout: cx.state.level().has(wire::level::Feature::QuorumLayoutWarning),
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),

@@ -143,6 +143,8 @@ pub enum Mutant {
     TrimsGoUnreported,
     /// A chunk server takes a change for confirmed although the master has work left for it.
     ForgetReminders,
+    /// The master leaves the chunks of a file with a new encoding to its scan.
+    EncodingWaitsForScan,
     /// The master goes on with the count of a fork although its original has been deleted.
     CountIgnoresOriginal,
     /// Each client gets the whole limit of a directory.

@@ -47,6 +47,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clone-meets-an-encoding", super::redundancy::clone_meets_an_encoding),
     ("lost-base-is-left", super::coding::lost_base_is_left),
     ("overdue-rebase-gets-a-share", super::coding::overdue_rebase_gets_a_share),
+    ("trims-reach-a-new-master", super::coding::trims_reach_a_new_master),
+    ("conversions-need-no-scan", super::coding::conversions_need_no_scan),
     ("snapshots-are-rebased", super::coding::snapshots_are_rebased),
     ("quota-meets-the-trash", super::housekeeping::quota_meets_the_trash),
     ("trash-expires", super::housekeeping::trash_expires),

@@ -176,8 +176,14 @@ fn are_up(link: &mut MdsLink, hosts: &[KnownHost]) -> Outcome<Vec<Option<bool>>>
     let servers = stat.cs.iter().filter(|cs| cs.status == CsStatus::Active).map(|cs| &cs.host);
     let clients = stat.clients.iter().filter(|client| client.load.is_some()).map(|client| &client.host);
     let nodes = nodes.iter().filter(|node| node.connections > 0).map(|node| &node.name);
-    let heard: HashSet<String> =
-        servers.chain(clients).chain(nodes).map(|host| host.to_ascii_lowercase()).collect();
+    let mut places = admin::sites::ask(link, false)?.mds;
+    places.retain(|place| stat.mds.iter().any(|mds| mds.mds == place.mds && mds.available));
+    let heard: HashSet<String> = servers
+        .chain(places.iter().map(|place| &place.host))
+        .chain(clients)
+        .chain(nodes)
+        .map(|host| host.to_ascii_lowercase())
+        .collect();
     let is_up = |known: &KnownHost| {
         let is_heard = heard.contains(&known.host.to_ascii_lowercase());
         (is_heard || stat.status != "unknown").then_some(is_heard)

@@ -346,6 +346,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
             in_two_rooms(s, f);
             s.default_policy.domain = FailureDomain::Host
         }),
+        (QuorumLayout, "degraded", "host host1 has 2 of 3", |s, f| {
+            crate::quorum::tests::place(s, f, &[("host1", ""), ("host1", ""), ("host2", "")])
+        }),
         (SiteLayout, "degraded", "on 4 hosts in one room", |_, f| f.witnesses = vec![MdsId(3)]),
         (HostFenced, "degraded", "fenced: a", |_, f| f.fenced_hosts = vec!["a".into()]),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),

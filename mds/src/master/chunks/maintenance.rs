@@ -277,7 +277,8 @@ fn invalid<T>(detail: String) -> Result<T, Refusal> {
     Err(Refusal { status: Status::InvalidArgument, detail })
 }
 
-/// The servers of the host with this name or address. A metadata server counts if it shares an address with them.
+/// The servers of the host with this name or address. A metadata server counts if it shares an address with them, or has
+/// told the name of that host.
 /// Any other name may be that of a room.
 pub fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Result<Maintenance, Refusal> {
     let state = servers.state;
@@ -302,7 +303,17 @@ pub fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Resul
         return invalid(no_such_mds(*unknown));
     }
     let has_ip = |other: IpAddr| Some(other) == ip || cs.iter().any(|cs| ip_of(*cs) == Some(other));
-    let stands_there = |id| state.cluster().place_of(id).is_some_and(|place| is_in_room(&place.room));
+    // Hosts that were cloned from one image share their name.
+    let is_here = |name: &str| {
+        let called = Vec::from_iter(all().filter(|(_, record)| record.host.eq_ignore_ascii_case(name)));
+        match &called[..] {
+            [] => !name.is_empty() && name.eq_ignore_ascii_case(named),
+            _ => called.iter().all(|(other, _)| cs.contains(other)),
+        }
+    };
+    let stands_there = |id| {
+        state.cluster().place_of(id).is_some_and(|place| is_in_room(&place.room) || is_here(&place.host))
+    };
     let mds = state.cluster().mds_list();
     let mds =
         mds.filter(|(id, record)| more_mds.contains(id) || has_ip(record.addr.ip()) || stands_there(*id));

@@ -1,5 +1,7 @@
 //! A disk and its snapshots go to a new base.
 
+pub mod reports;
+
 use super::plan::STEPS;
 use crate::simulator::Options;
 use crate::simulator::cluster::Cluster;

@@ -72,6 +72,48 @@ fn a_chunk_with_steady_writes_is_coded_and_rebased() {
 }
 
 #[test]
+fn a_new_master_learns_of_a_trim() {
+    let c = cluster("coding-trim", 3, "256M");
+    let client = connect(&c);
+    let mut image = Image::create(&client, "/image", 8);
+    assert_eq!(encode(&c, &client, "/image", "2+1"), 1);
+    wait_until("the disk is counted", LONG, || counted_extents(&client, "/image") == [EXTENTS, 0]);
+    image.zero(0, MIB);
+    c.kill("mds1");
+    c.up();
+    wait_until("the trim is counted", LONG, || counted_extents(&client, "/image") == [EXTENTS * 7 / 8, 0]);
+    image.verify();
+}
+
+#[test]
+fn encode_rebases_a_disk_with_its_snapshot_or_says_that_it_cannot() {
+    let c = cluster("coding-reclaim", 3, "256M");
+    let client = connect(&c);
+    let mut image = Image::create(&client, "/image", 8);
+    assert_eq!(encode(&c, &client, "/image", "2+1"), 1);
+    let rewrite = |image: &mut Image, seed| (0..2).for_each(|nth| image.write(nth * MIB, seed, MIB / BLOCK));
+    let mut bases = vec![base_at_rest(&client, "/image")];
+    rewrite(&mut image, 100);
+    c.admin(&["snapshot", "create", "/image", "s"]);
+    image.write(4 * MIB, 200, 1);
+    c.admin(&["encode", "--wait", "/image"]);
+    bases.push(base_at_rest(&client, "/image"));
+    assert!(bases[1].is_some() && bases[1] != bases[0], "{bases:?}");
+    assert_eq!(base_at_rest(&client, "/image@s"), bases[1]);
+    wait_until("the overlay and the old base are free", LONG, || used_bytes(&c) < 14 * MIB);
+    c.admin(&["encode", "--wait", "/image"]);
+    assert_eq!(base_at_rest(&client, "/image"), bases[1], "a rebase that frees nothing is not made");
+    image.verify();
+
+    let mut other = Image::create(&client, "/other", 8);
+    assert_eq!(encode(&c, &client, "/other", "2+1"), 1);
+    rewrite(&mut other, 300);
+    c.kill("cs3");
+    c.try_admin(&["encode", "--wait", "/other"]).refused(&["can't be converted"]);
+    other.verify();
+}
+
+#[test]
 fn snapshots_are_rebased_together_and_their_differences_stay_exact() {
     const A_DAY: usize = EXTENTS / 4;
     let c = cluster("coding-line", 3, "256M");

@@ -54,6 +54,13 @@ fn two_rooms_are_set_up_and_one_is_taken_out_of_service() {
     site.await_conditions(1, &["1 of 1 chunk in sync only in east"], &["SITE_DOWN"]);
     site.on(1, "pstorage -c c1 maintenance stop west").ok();
     site.await_conditions(1, &["\"healthy\""], &[]);
+
+    let witness = site.stat()["mds"][2]["mds"].clone();
+    assert_eq!(site.json(1, "-c c1 what-if --lose host5")["lost_mds"], serde_json::json!([witness]));
+    assert!(site.on(1, "pstorage -c c1 maintenance start host5").ok().contains(&format!("(MDS#{witness})")));
+    site.on(1, "pstorage -c c1 maintenance stop host5").ok();
+    site.on(1, &format!("pstorage -c c1 rm-mds {witness}")).ok();
+    site.await_conditions(1, &["QUORUM_LAYOUT", "room east has 1 of 2, room west has 1 of 2"], &[]);
 }
 
 #[test]

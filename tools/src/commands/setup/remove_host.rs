@@ -130,6 +130,16 @@ fn find_parts(link: &mut MdsLink, membership: &Membership, arguments: &Arguments
     let cs: Vec<CsInfo> =
         membership.stat.cs.iter().filter(|info| info.host.eq_ignore_ascii_case(host)).cloned().collect();
     let mut ids = membership::mds_on(link, &nodes)?;
+    // A host without a key of its own may still run a metadata server, such as a witness.
+    if nodes.is_empty() && cs.is_empty() {
+        let places = admin::sites::ask(link, false)?.mds;
+        ids.extend(
+            places.iter().filter(|place| place.host.eq_ignore_ascii_case(host)).map(|place| place.mds),
+        );
+        if ids.len() > 1 {
+            return Err(Refusal::AmbiguousHost(host.clone()).into());
+        }
+    }
     for id in arguments.mds.iter().map(|id| MdsId((*id).into())) {
         // The cluster forgets removed servers, so a repeated command may name any earlier one.
         if membership.stat.mds.iter().all(|info| info.mds.0 + 1 < id.0) {
@@ -151,7 +161,7 @@ fn find_parts(link: &mut MdsLink, membership: &Membership, arguments: &Arguments
         .filter(|mds| ids.contains(&mds.mds) || shares_address(mds))
         .cloned()
         .collect();
-    if cs.is_empty() && nodes.is_empty() && arguments.mds.is_empty() {
+    if cs.is_empty() && nodes.is_empty() && ids.is_empty() {
         return Err(Refusal::NoSuchHost(host.clone()).into());
     }
     Ok(Parts { cs, mds, nodes })

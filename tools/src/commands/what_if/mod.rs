@@ -141,7 +141,7 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     let added = targets::added(&arguments.add)?;
     let mut link = context.link()?;
     let (stat, health) = super::health::ask_with_stat(&mut link)?;
-    let loss = targets::lost(&arguments.lose, &stat)?;
+    let loss = targets::lost(&arguments.lose, &stat, &admin::sites::ask(&mut link, false)?.mds)?;
     let settings = link.ask(ask::GetConfig)?;
     let setting = |key: &str| settings.iter().find(|s| s.key == key).map(|s| s.value);
     let send_limit =

@@ -4,7 +4,7 @@ use crate::{Outcome, parse_id};
 use shards::input;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use wire::mds_api::{AddedServer, ClusterStat, CsInfo, CsStatus, MAX_ADDED_SERVERS};
+use wire::mds_api::{AddedServer, ClusterStat, CsInfo, CsStatus, MAX_ADDED_SERVERS, MdsSite};
 use wire::{CsId, MdsId};
 
 #[derive(Default, PartialEq, Debug)]
@@ -18,17 +18,21 @@ fn addresses(cs: &CsInfo) -> impl Iterator<Item = IpAddr> {
 }
 
 /// A host by name or address, a room, row or rack, or else a chunk server.
-pub fn lost(names: &[String], stat: &ClusterStat) -> Outcome<Loss> {
+pub fn lost(names: &[String], stat: &ClusterStat, places: &[MdsSite]) -> Outcome<Loss> {
     let all: Vec<&CsInfo> = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped).collect();
     let those = |is_meant: &dyn Fn(&CsInfo) -> bool| {
         Some(all.iter().copied().filter(|cs| is_meant(cs)).collect::<Vec<_>>())
             .filter(|found| !found.is_empty())
     };
-    let (mut loss, mut on_lost_hosts) = (Loss::default(), Vec::new());
+    let (mut loss, mut on_lost_hosts) = (Loss::default(), Vec::<&CsInfo>::new());
     for name in names.iter().map(|name| input::trim(name)) {
         let ip: Option<IpAddr> = name.parse().ok();
+        let at_address = stat.mds.iter().filter(|mds| Some(mds.addr.ip()) == ip).map(|mds| mds.mds);
+        let is_there = |place: &&MdsSite| {
+            !name.is_empty() && (place.host.eq_ignore_ascii_case(name) || place.room == name)
+        };
         let mds: Vec<MdsId> =
-            stat.mds.iter().filter(|mds| Some(mds.addr.ip()) == ip).map(|mds| mds.mds).collect();
+            at_address.chain(places.iter().filter(is_there).map(|place| place.mds)).collect();
         let whole =
             those(&|cs| cs.host.eq_ignore_ascii_case(name) || addresses(cs).any(|own| Some(own) == ip))
                 .or_else(|| {
@@ -61,7 +65,14 @@ pub fn lost(names: &[String], stat: &ClusterStat) -> Outcome<Loss> {
         loss.mds.extend(mds);
     }
     loss.cs.extend(on_lost_hosts.iter().map(|cs| cs.cs));
-    // A metadata server is on the host whose chunk servers have its address, unless another host's have it too.
+    // A metadata server is on the host whose chunk servers have its address or name, unless another host's have that too.
+    let is_gone = |place: &&MdsSite| {
+        let is_called = |cs: &&CsInfo| cs.host.eq_ignore_ascii_case(&place.host);
+        on_lost_hosts.iter().any(is_called)
+            && all.iter().copied().filter(is_called).all(|cs| loss.cs.contains(&cs.cs))
+    };
+    let on_gone_hosts = Vec::from_iter(places.iter().filter(is_gone).map(|place| place.mds));
+    loss.mds.extend(on_gone_hosts);
     let kept: BTreeSet<IpAddr> =
         all.iter().filter(|cs| !loss.cs.contains(&cs.cs)).flat_map(|cs| addresses(cs)).collect();
     let gone: BTreeSet<IpAddr> =
@@ -118,8 +129,15 @@ mod tests {
         stat.cs[1].shard_addrs = vec!["10.0.0.2:20000".parse().unwrap()];
         stat.cs[8].location = "r2.1.2".into();
         stat.cs[3].location = "r2.1.left".into();
+        let place = |mds, host: &str, room: &str| MdsSite {
+            mds: MdsId(mds),
+            host: host.into(),
+            room: room.into(),
+            witness: false,
+        };
+        let places = [place(3, "witness", "far"), place(1, "host5", "")];
         let found = |name: &str| {
-            let loss = lost(&[name.into()], &stat)?;
+            let loss = lost(&[name.into()], &stat, &places)?;
             Ok::<_, String>((
                 loss.cs.iter().map(|cs| cs.0).collect(),
                 loss.mds.iter().map(|mds| mds.0).collect(),
@@ -129,6 +147,9 @@ mod tests {
             ("HOST2", vec![2], vec![2]),
             ("10.0.0.2", vec![2], vec![2]),
             ("10.0.0.3", vec![], vec![3]),
+            ("Witness", vec![], vec![3]),
+            ("far", vec![], vec![3]),
+            ("host5", vec![5], vec![1]),
             ("CS#2", vec![2], vec![]),
             ("2", vec![2], vec![]),
             ("r1.1.1", vec![1, 8], vec![]),

@@ -96,6 +96,9 @@ pub fn known_hosts(state: &State) -> Vec<KnownHost> {
     for (cs, record) in state.cluster().cs_list().filter(|(_, record)| !record.dropped) {
         entry(&mut hosts, &record.host).cs.push(cs);
     }
+    for place in state.cluster().mds_list().filter_map(|(mds, _)| state.cluster().place_of(mds)) {
+        entry(&mut hosts, &place.host);
+    }
     let revoked = state.cluster().nodes().taken_out();
     for (_, node) in state.cluster().nodes().iter().filter(|(node, _)| !revoked.contains(node)) {
         entry(&mut hosts, &node.name);

@@ -2,6 +2,7 @@
 //! files with a new encoding, and coded ones whose original was deleted. The exchange then hands the due ones to their shards.
 
 use crate::state::{ALL_INDEXES, Changes, NameWalk, State, queries};
+use shards::mutant::{Mutant, on};
 use std::collections::VecDeque;
 use wire::{ChunkId, FileId};
 
@@ -30,7 +31,8 @@ fn with_snapshots(file: FileId, state: &State) -> impl Iterator<Item = (FileId, 
 
 impl Review {
     pub fn note(&mut self, changes: &Changes, state: &State) {
-        for &top in changes.encodings.iter().take(MAX_QUEUED - self.trees.len()) {
+        let room = if on(Mutant::EncodingWaitsForScan) { 0 } else { MAX_QUEUED - self.trees.len() };
+        for &top in changes.encodings.iter().take(room) {
             let after = state.namespace().is_directory(top).then(String::new);
             let files = if after.is_some() { Vec::new() } else { with_snapshots(top, state).collect() };
             self.trees.push_back(Tree { top, after, files });
