@@ -2,7 +2,8 @@
 //! and confirm its forks, deletions, counts and conversions. The program `growth` has this file too.
 
 use shards::numbers::ByNumber;
-use shards::{Buf, ConnId, Event, Io, Node, TimerId};
+use shards::{Buf, ConnId, Event, Io, Node, TimerId, Timestamp};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use wire::cs_api::{CsCommand, CsReply, CsRequest, ShardHeartbeat, Space};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::space::{ChunkCount, CountReport, Counted, MAX_COUNTS};
+use wire::space::{ChangeReport, ChunkCount, CountReport, Counted, MAX_COUNTS, MAX_REMINDERS, Reminder};
 use wire::{ChunkId, ClusterInfo, CsId, Frame, Head, Kind, Sequence, ShardIndex, decode, encode};
 
 pub const CLUSTER: &str = "scale";
@@ -31,6 +32,11 @@ const OVERLAY_EXTENTS: u32 = 128;
 pub enum Order {
     Ask(Box<MdsRequest>),
     Start(CsId),
+    /// The master is about to end. The shards keep what they know.
+    #[allow(dead_code, reason = "only `growth` restarts the master")]
+    Leave,
+    #[allow(dead_code, reason = "as above")]
+    Return,
 }
 
 pub enum Answer {
@@ -55,20 +61,26 @@ struct Shard {
 struct Counts {
     counted: Vec<Counted>,
     changed: Vec<ChunkId>,
+    reminders: BTreeMap<(Timestamp, ChunkId), Reminder>,
     is_wanted: bool,
     is_under_way: bool,
 }
 
 impl Counts {
-    fn take_report(&mut self) -> Option<CsRequest> {
-        if self.is_under_way || !self.is_wanted && self.counted.is_empty() && self.changed.is_empty() {
+    fn take_report(&mut self, now: Timestamp) -> Option<CsRequest> {
+        if self.is_under_way {
+            return None;
+        }
+        let due = || Some(self.reminders.first_entry().filter(|first| first.key().0 <= now)?.remove());
+        let reminders = Vec::from_iter(std::iter::from_fn(due).take(MAX_REMINDERS));
+        if !self.is_wanted && self.counted.is_empty() && self.changed.is_empty() && reminders.is_empty() {
             return None;
         }
         (self.is_wanted, self.is_under_way) = (false, true);
         let changed = self.changed.drain(..self.changed.len().min(MAX_COUNTS)).collect();
-        let report =
+        let counts =
             CountReport { counts: std::mem::take(&mut self.counted), changed, room: MAX_COUNTS as u32 };
-        Some(CsRequest::Counts(Box::new(report)))
+        Some(CsRequest::Changes(Box::new(ChangeReport { counts, trimmed: Vec::new(), reminders })))
     }
 }
 
@@ -156,6 +168,7 @@ pub struct Fleet {
     requests: u64,
     servers: Vec<(CsId, Vec<ConnId>)>,
     shards: ByNumber<ConnId, Shard>,
+    has_left: bool,
     answers: Sender<Answer>,
 }
 
@@ -171,6 +184,7 @@ impl Fleet {
             requests: 0,
             servers: Vec::new(),
             shards: ByNumber::default(),
+            has_left: false,
             answers,
         }
     }
@@ -204,6 +218,22 @@ impl Fleet {
             );
         }
         self.servers.push((cs, conns));
+    }
+
+    fn dial_again(&mut self, io: &mut dyn Io) {
+        let mut known = std::mem::take(&mut self.shards);
+        for (cs, conns) in std::mem::take(&mut self.servers) {
+            self.start_server(io, cs);
+            for (old, new) in conns.iter().zip(&self.servers.last().expect("it was just started").1) {
+                let (old, new) = (
+                    known.remove(old).expect("of this server"),
+                    self.shards.get_mut(new).expect("it is new"),
+                );
+                new.bases = old.bases;
+                new.counts = Counts { is_under_way: false, ..old.counts };
+            }
+        }
+        (self.has_left, self.client) = (false, None);
     }
 
     fn on_client_frame(&mut self, io: &mut dyn Io, frame: Frame) -> Result<(), String> {
@@ -264,7 +294,12 @@ impl Fleet {
                     shard.is_vouched = shards.contains(&shard.heartbeat.shard);
                 }
             }
-            CsReply::Count(order) => {
+            CsReply::Changes(changes) => {
+                for reminder in changes.reminders {
+                    let due_at = io.now().after(Duration::from_secs(reminder.after_s.into()));
+                    shard.counts.reminders.insert((due_at, reminder.chunk), reminder);
+                }
+                let order = changes.counts;
                 shard.counts.counted =
                     order.queries.iter().map(|&query| Counted { query, count: COUNT }).collect();
                 shard.counts.is_wanted |= order.has_more;
@@ -291,6 +326,10 @@ impl Fleet {
         match event {
             Event::Start => self.client = Some(self.dial(io, Peer::Tool)),
             Event::Message(Order::Start(cs)) => self.start_server(io, cs),
+            Event::Message(Order::Leave) => self.has_left = true,
+            Event::Message(Order::Return) => self.dial_again(io),
+            // The timers are set again when the servers have their settings.
+            Event::Frame { .. } | Event::Timer { .. } | Event::Closed { .. } if self.has_left => {}
             Event::Message(Order::Ask(request)) => {
                 self.requests += 1;
                 let frame =
@@ -309,7 +348,8 @@ impl Fleet {
                 let conns = &self.servers[id.0 as usize].1;
                 self.send_heartbeats(io, conns);
                 for conn in conns {
-                    let report = self.shards.get_mut(conn).and_then(|shard| shard.counts.take_report());
+                    let report =
+                        self.shards.get_mut(conn).and_then(|shard| shard.counts.take_report(io.now()));
                     report.iter().for_each(|report| tell(io, *conn, report));
                 }
             }

@@ -12,7 +12,7 @@ mod verdict;
 use clap::{Parser, ValueEnum};
 use pstorage_tests::valgrind;
 use rig::{Rig, Template};
-use rows::{CODED_TEMPLATE, CODING, LOSS, ROWS, Row};
+use rows::{CODED_TEMPLATE, CODING, LOSS, MANY_BASES, ROWS, Row};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -54,6 +54,7 @@ impl Args {
         let mut rows: Vec<_> = match template {
             Template::Replicated => all("healthy").chain(between).chain(all("down")).collect(),
             Template::Coded => CODED_TEMPLATE.iter().map(named).collect(),
+            Template::OwnBases => MANY_BASES.iter().map(named).collect(),
         };
         rows.retain(|(name, _)| self.selects(name));
         rows
@@ -111,7 +112,8 @@ fn judge(name: &str, growth: Growth, small: Cost, large: Cost) -> bool {
 fn compare(args: &Args, dir: &Path) -> Result<(), String> {
     let guests = if args.small { SMALL_GUESTS } else { FULL_GUESTS };
     let sizes = [guests, guests * FACTOR as usize];
-    let clusters = [Template::Replicated, Template::Coded].map(|template| (template, args.rows(template)));
+    let clusters = [Template::Replicated, Template::Coded, Template::OwnBases]
+        .map(|template| (template, args.rows(template)));
     let mut results = Vec::new();
     let mut unmeasured = None;
     for (template, rows) in clusters.iter().filter(|(_, rows)| !rows.is_empty()) {

@@ -61,6 +61,8 @@ pub enum Template {
     Replicated,
     /// Each guest then has the attribute `encoding` too, as the drivers set it.
     Coded,
+    /// There are no clones and no snapshots. Each guest has a disk of one chunk, with a base of its own.
+    OwnBases,
 }
 
 struct Session {
@@ -73,6 +75,7 @@ pub struct Rig {
     world: World,
     pub meter: Meter,
     master: HostId,
+    configure: fn(&mut MdsConfig),
     servers: Vec<(HostId, Receiver<Answer>)>,
     sessions: Vec<Session>,
     template: FileId,
@@ -101,26 +104,29 @@ fn receive<T>(world: &mut World, from: &Receiver<T>) -> T {
     }
 }
 
+fn new_master(configure: fn(&mut MdsConfig)) -> MdsNode {
+    let peer = MdsPeer::at(MdsId(1), MASTER).expect("the next port exists");
+    let control = MdsControl::first_quorum(CLUSTER, "00".repeat(16), peer.id, &[peer]);
+    let mut config =
+        MdsConfig::new(control.with_cluster_info(ClusterInfo::of_new_cluster([1; 16])), Credentials::Open);
+    configure(&mut config);
+    MdsNode::new(config)
+}
+
 /// The set-up.
 impl Rig {
     /// A cluster with a template, and without guests.
     pub fn new(configure: fn(&mut MdsConfig)) -> Rig {
         let mut world = World::new(1);
-        let peer = MdsPeer::at(MdsId(1), MASTER).expect("the next port exists");
-        let control = MdsControl::first_quorum(CLUSTER, "00".repeat(16), peer.id, &[peer]);
-        let mut config = MdsConfig::new(
-            control.with_cluster_info(ClusterInfo::of_new_cluster([1; 16])),
-            Credentials::Open,
-        );
-        configure(&mut config);
         let (master, meter) = (world.add_host("mds", MASTER.ip()), Meter::default());
-        world.start(master, Metered::new(MdsNode::new(config), &meter, false));
+        world.start(master, Metered::new(new_master(configure), &meter, false));
         world.run_for(SETTLE);
         world.set_wall_offset_ms(master, -SET_BACK_MS);
         let mut rig = Rig {
             world,
             meter,
             master,
+            configure,
             servers: Vec::new(),
             sessions: Vec::new(),
             template: ROOT,
@@ -144,6 +150,10 @@ impl Rig {
 
     pub fn with_guests(guests: usize, template: Template) -> Rig {
         let mut rig = Rig::new(|_| ());
+        if template == Template::OwnBases {
+            rig.add_coded_guests(guests);
+            return rig;
+        }
         if template == Template::Coded {
             rig.set(rig.template, ENCODING, "2+1");
             (0..CHUNKS).for_each(|_| rig.encode(rig.template));
@@ -165,9 +175,25 @@ impl Rig {
         rig
     }
 
+    fn add_coded_guests(&mut self, guests: usize) {
+        self.guests = (0..guests).map(|_| self.guest_with_own_chunk()).collect();
+        for number in 0..guests {
+            let file = self.guests[number].disk;
+            self.set(file, ENCODING, "2+1");
+            self.ask(MdsRequest::Coding(Box::new(CodingRequest::Encode { file })));
+        }
+        let until = self.world.now().after(PATIENCE);
+        while self.coded_chunks() < guests {
+            assert!(self.world.now() < until, "the disks are not coded");
+            self.wait(IDLE);
+        }
+        self.wait(2 * SETTLE);
+    }
+
     fn start_session(&mut self) {
         let (name, (sender, replies)) = (host_name(self.sessions.len()), channel());
-        let host = self.world.add_host(&name, [10, 0, 1, self.sessions.len() as u8].into());
+        let address = [10, 0, 1, self.world.hosts().count() as u8];
+        let host = self.world.add_host(&name, address.into());
         self.world.start(host, Daemon::new(MASTER, name, sender));
         let MdsReply::Session { client, .. } = receive(&mut self.world, &replies) else {
             panic!("no session")
@@ -399,6 +425,55 @@ impl Rig {
 
     /// A guest whose disk is no clone, and has one chunk and an encoding.
     pub fn disk_to_encode(&mut self) -> Guest {
+        let guest = self.guest_with_own_chunk();
+        self.set(guest.disk, ENCODING, "2+1");
+        self.wait(IDLE / 5); // The space is counted, and a first scan ends.
+        guest
+    }
+
+    pub fn coded_chunks(&mut self) -> usize {
+        let request = MdsRequest::Coding(Box::new(CodingRequest::Stat));
+        let MdsReply::Coding(reply) = self.order(TOOL, Order::Look(Box::new(request))) else {
+            panic!("no coding")
+        };
+        let CodingReply::Stat(stat) = *reply else { panic!("no figures: {reply:?}") };
+        stat.coded as usize
+    }
+
+    /// Restarts the master, and returns when it has read its log. All sessions are lost.
+    pub fn restart_master(&mut self) {
+        std::mem::take(&mut self.sessions)
+            .into_iter()
+            .for_each(|session| self.world.crash(session.host, CrashKind::Process));
+        self.order_servers(|| fleet::Order::Leave);
+        self.wait(AFTERMATH);
+        self.world.crash(self.master, CrashKind::Process);
+        self.world.start(self.master, Metered::new(new_master(self.configure), &self.meter, false));
+        let is_master = |world: &World, host| {
+            world.node::<Metered<MdsNode>>(host).is_some_and(|mds| mds.node.borrow().is_master())
+        };
+        while !is_master(&self.world, self.master) {
+            self.wait(AFTERMATH);
+        }
+    }
+
+    /// After [`Rig::restart_master`]: the servers that are up find the master, and so does the tool.
+    pub fn meet_master(&mut self) {
+        self.wait(IDLE / 10);
+        self.order_servers(|| fleet::Order::Return);
+        self.wait(IDLE);
+        self.start_session();
+    }
+
+    fn order_servers(&mut self, order: fn() -> fleet::Order) {
+        for (host, _) in &self.servers {
+            if self.world.is_up(*host) {
+                self.world.message::<Fleet>(*host, order());
+            }
+        }
+    }
+
+    fn guest_with_own_chunk(&mut self) -> Guest {
         let guest = self.new_directory();
         let (client, file) = (self.client(TOOL), self.create(guest.directory, "disk.raw", FileKind::File));
         let lease = self.open(TOOL, file);
@@ -406,8 +481,6 @@ impl Rig {
         self.ask(MdsRequest::SetAttr { client, file, change });
         self.allocate(TOOL, file, lease, 0);
         self.release(file, lease);
-        self.set(file, ENCODING, "2+1");
-        self.wait(IDLE / 5); // The space is counted, and a first scan ends.
         Guest { disk: file, ..guest }
     }
 

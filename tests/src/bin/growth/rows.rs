@@ -4,6 +4,7 @@ use crate::daemon::{BUSY_DISKS, LOAD, disk_report, usage_report};
 use crate::meter::Events;
 use crate::rig::{CHUNKS, IDLE, Requester, Rig, TOOL};
 use crate::verdict::Growth;
+use std::time::Duration;
 use wire::coding::{CodingReply, CodingRequest, Progress};
 use wire::mds_api::{
     AttachmentChange, AuditQuery, AuditRequest, MdsReply, MdsRequest, SnapshotRequest, VolumeReply,
@@ -83,6 +84,33 @@ pub static CODED_TEMPLATE: &[Row] = &[
     }),
     sliced("coded template: the loss of a server", |rig| rig.count(Rig::lose_server)),
 ];
+
+/// They run in a cluster of their own, in which each guest has a base.
+pub static MANY_BASES: &[Row] = &[
+    sliced("many bases: the scans", |rig| rig.count(|rig| rig.wait(IDLE + IDLE / 10))),
+    flat("many bases: health", |rig| _ = rig.count_request(MdsRequest::Health)),
+    flat("many bases: their figures", |rig| {
+        rig.count_request(MdsRequest::Coding(Box::new(CodingRequest::Stat)));
+    }),
+    flat("many bases: a seal", seal),
+    flat("many bases: a rebase with seven snapshots", rebase),
+    sliced("many bases: the loss of a server", |rig| rig.count(Rig::lose_server)),
+    sliced("many bases: the first seconds of a new master", |rig| new_master(rig, IDLE)),
+    // The shards remind it of every chunk, because each is due for a rebase when its base is a day old.
+    linear("many bases: the first hour of a new master", |rig| {
+        new_master(rig, Duration::from_millis(HOUR_MS))
+    })
+    .once(Events::RequestsAndTicks),
+];
+
+fn new_master(rig: &mut Rig, time: Duration) {
+    rig.restart_master();
+    rig.count(|rig| {
+        rig.meet_master();
+        rig.wait(time);
+    });
+    assert!(rig.coded_chunks() >= rig.guests.len(), "the new master has lost bases");
+}
 
 fn seal(rig: &mut Rig) {
     let guest = rig.disk_to_encode();
