@@ -86,7 +86,7 @@ impl Master {
             }
             // Until chunk servers have had time to register, those that are gone for good count as up: a damaged copy
             // would be given up though it is the last one.
-            CsRequest::Damaged { .. } if self.registry.in_grace(cx.now()) => {
+            CsRequest::Damaged { .. } if self.registry.phase(cx).awaits_servers() => {
                 self.waiting.keep_early(requester, Request::Cs(request));
             }
             CsRequest::Damaged { chunks, reason } => {
@@ -119,7 +119,9 @@ impl Master {
             CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
                 self.read(requester, Request::Cs(request), Deadline::Fresh, cx)
             }
-            CsRequest::Coding(report) => self.coding.on_report(requester, *report, &self.registry, cx),
+            CsRequest::Coding(report) => {
+                self.coding.on_report(requester, *report, &mut self.repair.work, &self.registry, cx)
+            }
             CsRequest::Deleted { chunks } => cx.propose_for_cs(requester, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
                 self.fork_reported(to, Report { requester, wants_answer: true, cs, sequence }, cx)
@@ -245,7 +247,7 @@ impl Master {
         self.inventory.expect_reports(now);
         self.archive.registered(r, requester.conn, now);
         self.announce(r.cs, Change::Session, cx);
-        match self.registry.in_grace(now) {
+        match self.registry.phase(cx).awaits_servers() {
             true => self.coding.meet_server(r.cs),
             false => self.coding.unconfirm_server(r.cs, false),
         }
@@ -288,7 +290,7 @@ impl Master {
         changes: Vec<SetChange>,
         cx: &mut Context<'_>,
     ) {
-        if !changes.is_empty() && !self.registry.is_old_copy() {
+        if !changes.is_empty() && self.phase(cx).may_change_chunks() {
             return self.sets.ask(requester, chunks, changes);
         }
         // Only the confirmed master may say that a chunk is gone.

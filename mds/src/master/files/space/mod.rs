@@ -53,13 +53,19 @@ impl SpaceWatch {
         self.sums.note_counted(self.exchange.answer_stored(coding, registry, cx));
     }
 
-    pub fn tick(&mut self, coding: &Coding, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if cx.state.recovery().is_none() && !registry.is_old_copy() {
-            let mut wanted = self.sums.tick(cx);
-            let (reviewed, servers) = (self.review.next(cx.state), registry.servers(cx));
-            wanted.extend(reviewed.into_iter().filter(|chunk| coding.has_unlisted_work(*chunk, servers, cx)));
-            self.exchange.want(wanted, registry, cx);
-        }
+    pub fn sum(&mut self, budget: usize, registry: &CsRegistry, cx: &mut Context<'_>) {
+        let wanted = self.sums.tick(budget, cx);
+        self.exchange.want(wanted, registry, cx);
+    }
+
+    /// Has those of the next chunks counted that will need a job. The answer to the count leaves a reminder with the shard.
+    pub fn review(&mut self, budget: usize, coding: &Coding, registry: &CsRegistry, cx: &mut Context<'_>) {
+        let (mut chunks, servers) = (self.review.next(budget, cx.state), registry.servers(cx));
+        chunks.retain(|chunk| coding.has_unlisted_work(*chunk, servers, cx));
+        self.exchange.want(chunks, registry, cx);
+    }
+
+    pub fn store(&mut self, cx: &mut Context<'_>) {
         self.exchange.store(cx);
     }
 

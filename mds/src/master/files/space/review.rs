@@ -6,8 +6,6 @@ use shards::mutant::{Mutant, on};
 use std::collections::VecDeque;
 use wire::{ChunkId, FileId};
 
-/// Files and chunks: a few ms.
-const WORK_PER_TICK: usize = 512;
 /// The scan finds what does not fit.
 const MAX_QUEUED: usize = 1 << 18;
 
@@ -47,10 +45,10 @@ impl Review {
         }
     }
 
-    /// The chunks for this tick.
-    pub fn next(&mut self, state: &State) -> Vec<ChunkId> {
-        let mut next = Vec::from_iter(self.chunks.drain(..self.chunks.len().min(WORK_PER_TICK / 2)));
-        let mut budget = WORK_PER_TICK - next.len();
+    /// The next chunks. Each of them, and each file, takes one of the budget.
+    pub fn next(&mut self, mut budget: usize, state: &State) -> Vec<ChunkId> {
+        let mut next = Vec::from_iter(self.chunks.drain(..self.chunks.len().min(budget.div_ceil(2))));
+        budget -= next.len();
         while budget > 0
             && let Some(mut tree) = self.trees.pop_front()
         {
