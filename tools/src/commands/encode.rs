@@ -1,4 +1,4 @@
-//! `encode PATH [--wait]`: has the chunks of files follow their `encoding` now.
+//! `encode PATH [--wait]`: has the chunks of files follow their `encoding` now, and rebases those in which that frees space.
 //!
 //! Each chunk is asked for once under each master. So the command ends although writers thaw chunks again.
 

@@ -163,12 +163,16 @@ impl Rebuilder {
         self.suspects.insert(fragment, false);
     }
 
-    /// A shard reminds of a fragment that it has reported, perhaps to another master. Returns whether it is yet to be verified.
-    pub fn awaits_verification(&mut self, fragment: ChunkId, state: &State) -> bool {
-        let base = state.chunks().coded().base_with(fragment);
-        if base.is_none_or(|(_, record, nth)| record.fragments[nth].is_damaged) {
+    /// A shard reminds of a fragment that it has reported, perhaps to another master. Returns whether it is yet to be
+    /// verified or rebuilt.
+    pub fn awaits_repair(&mut self, fragment: ChunkId, state: &State) -> bool {
+        let Some((base, record, nth)) = state.chunks().coded().base_with(fragment) else {
             self.suspects.remove(&fragment);
             return false;
+        };
+        if record.fragments[nth].is_damaged {
+            self.look_at(base);
+            return true;
         }
         let is_verified = self.suspects.get(&fragment) == Some(&true);
         if !is_verified {

@@ -213,7 +213,7 @@ impl Coding {
             return self.converter.on_notice(notice, servers, cx);
         }
         let reminder = Reminder { chunk, after_s: retry_after_s(notice), needs_check: true };
-        self.rebuilder.awaits_verification(chunk, cx.state).then_some(reminder)
+        self.rebuilder.awaits_repair(chunk, cx.state).then_some(reminder)
     }
 
     /// Whether a chunk will need a job that is not on its way yet.
