@@ -142,7 +142,7 @@ impl Snapshots {
     }
 
     /// The frozen inodes whose original or successor a file is.
-    pub(in crate::state) fn frozen_of(&self, file: FileId) -> impl Iterator<Item = FileId> {
+    pub fn frozen_of(&self, file: FileId) -> impl Iterator<Item = FileId> {
         self.successors.frozen_of(file)
     }
 
