@@ -36,6 +36,7 @@ features! {
     L10 AutomaticTrash "the value auto";
     L10 Reminders "reminding the master of unfinished work";
     L10 QuorumLayoutWarning "the warning about the places of metadata servers";
+    L10 ThriftyCoding "a change of code without replicas, a thaw that keeps sharing, and a rebase on a full server";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";
 }
