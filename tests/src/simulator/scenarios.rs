@@ -50,6 +50,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("overdue-rebase-gets-a-share", super::coding::overdue_rebase_gets_a_share),
     ("line-is-thawed", super::coding::line_is_thawed),
     ("clones-are-recoded", super::coding::clones_are_recoded),
+    ("trims-reach-a-new-master", super::coding::trims_reach_a_new_master),
+    ("conversions-need-no-scan", super::coding::conversions_need_no_scan),
     ("snapshots-are-rebased", super::coding::snapshots_are_rebased),
     ("quota-meets-the-trash", super::housekeeping::quota_meets_the_trash),
     ("trash-expires", super::housekeeping::trash_expires),

@@ -28,6 +28,18 @@ fn log_hashes() -> Vec<Sample> {
     ]
 }
 
+fn reminders() -> Vec<Sample> {
+    use crate::space::{ChangeOrder, ChangeReport, CountOrder, CountReport, Reminder};
+    let reminders = vec![Reminder { chunk: crate::ChunkId(1), after_s: 2, needs_check: true }];
+    let counts = CountReport { room: 3, ..CountReport::default() };
+    let report = ChangeReport { counts, trimmed: vec![crate::ChunkId(4)], reminders: reminders.clone() };
+    let order = ChangeOrder { counts: CountOrder { pause_ms: 5, ..CountOrder::default() }, reminders };
+    vec![
+        sample("CsRequest::Changes", CsRequest::Changes(Box::new(report))),
+        sample("CsReply::Changes", crate::cs_api::CsReply::Changes(Box::new(order))),
+    ]
+}
+
 fn conversions() -> Vec<Sample> {
     use crate::coding::{CodingCommand, Compression, Conversion, SealOrder, SharedThaw};
     let filler = &mut Filler::default();
@@ -44,7 +56,7 @@ fn conversions() -> Vec<Sample> {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), conversions(), drains(), tokens(), undoing(), super::mirrors::guard_samples()].concat()
+    [log_hashes(), conversions(), drains(), reminders(), tokens(), undoing(), super::mirrors::guard_samples()].concat()
 }
 
 filled_structs! {

@@ -74,6 +74,8 @@ pub struct Coded {
     /// A base and one that replaces it in another encoding, with the extents in which the two may differ. From feature level
     /// 10 on. The second may be gone.
     successors: CowMap<(ChunkId, ChunkId), u32>,
+    /// The chunks whose conversion has begun and not ended.
+    converting: CowSet<ChunkId>,
     /// Base and chunk.
     users: CowSet<(ChunkId, ChunkId)>,
     copies: CowSet<(CsId, ChunkId)>,
@@ -139,6 +141,19 @@ impl Coded {
     /// The newest id whose age is known, with its time.
     pub fn last_birth(&self) -> Option<(ChunkId, u64)> {
         self.births.get_prev(&ChunkId(u64::MAX)).map(|(id, at_ms)| (*id, *at_ms))
+    }
+
+    /// The chunks behind this one that are being sealed, attached, rebased, thawed or confirmed.
+    pub fn converting_after(&self, after: ChunkId) -> impl Iterator<Item = ChunkId> {
+        self.converting.range(ChunkId(after.0 + 1)..).copied()
+    }
+
+    fn note_stage(&mut self, chunk: ChunkId) {
+        let is_staged = self.base_link(chunk).is_some_and(|link| link.stage != Stage::Coded);
+        match is_staged || self.rebases.contains_key(&chunk) {
+            true => _ = self.converting.insert(chunk),
+            false => _ = self.converting.remove(&chunk),
+        }
     }
 
     pub fn link_count(&self) -> usize {
@@ -279,6 +294,7 @@ impl Coded {
         } else {
             self.data_extents.remove(&chunk);
         }
+        self.note_stage(chunk);
         old.map(|old| old.base).filter(|base| self.is_unused(*base))
     }
 
@@ -289,6 +305,7 @@ impl Coded {
             self.users.insert((rebase.to, chunk));
             self.rebases.insert(chunk, rebase);
         }
+        self.note_stage(chunk);
         old.map(|old| old.to).filter(|base| self.is_unused(*base))
     }
 

@@ -1,10 +1,13 @@
 //! Makes chunks follow their `encoding`: seals those that are old enough, and rebases or thaws those that writes have made dear.
 //!
-//! A slow scan asks the primaries for the last sequences of the chunks that are coded or are to be. A chunk is idle while
-//! its sequence stays the same, and an overlay is measured when it has changed.
+//! The shards' [`reports`] tell which chunks are due. As a safety net, a slow scan asks the primaries for the last sequences of
+//! the chunks that are coded or are to be. A chunk is idle while its sequence stays the same, and an overlay is measured when
+//! it has changed.
 //!
 //! Invariant: only the master that has proposed a base orders its fragments to be written, and only once. A second try
 //! could mix other contents into them.
+
+mod reports;
 
 use super::allowance::Allowances;
 use super::backlog::Backlog;
@@ -157,6 +160,8 @@ struct Seen {
     is_settled: bool,
     /// Its last seal has found too little data. A survey that shows an earlier write does not change that.
     was_too_small: bool,
+    /// The epoch of a measurement that has begun after the last report of a change.
+    measured_at: Option<Epoch>,
     round: u64,
 }
 
@@ -186,6 +191,7 @@ pub(super) struct Converter {
     hurried: BTreeSet<ChunkId>,
     /// Chunks of templates that have waited for the index of base policies, each with the log entry that it has to have read.
     awaits_index: BTreeMap<ChunkId, u64>,
+    resumed: reports::Resumed,
     /// The last chunk that the scan has read.
     scanned: ChunkId,
     scan_at: Timestamp,
@@ -335,13 +341,20 @@ impl Converter {
         }
     }
 
+    /// The head of a chunk's line, while `pstorage encode` waits for both. Its rebase would take the chunk along.
+    fn hurried_head(&self, chunk: ChunkId, state: &State) -> Option<ChunkId> {
+        self.hurried.get(&chunk)?;
+        oldest_on_base(chunk, state).filter(|head| self.hurried.contains(head))
+    }
+
     /// See [`wire::coding::CodingReply::Failures`].
     pub fn failures(&self, file: FileId, jobs: &Jobs<'_>, state: &State) -> u64 {
         let mut failures = 0;
         let mut base_policies = queries::BasePolicies::new(state);
         for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
             if self.hurried.contains(&chunk) {
-                if jobs.failures(chunk) < GIVE_UP_AT_FAILURES {
+                let of_head = self.hurried_head(chunk, state).map_or(0, |head| jobs.failures(head));
+                if jobs.failures(chunk).max(of_head) < GIVE_UP_AT_FAILURES {
                     return 0;
                 }
                 failures += 1;
@@ -542,6 +555,9 @@ impl Converter {
                     Err(NO_ROOM) if link.usage.base_blocks == 0 => thaw_step(true, state),
                     Err(why) => return self.cannot_begin(&view, order, why, jobs, cx),
                 }
+            }
+            (Order::Measure, _) if is_measured && self.hurried_head(chunk, state).is_some() => {
+                return Outlook::Again;
             }
             (Order::Measure, _) if is_measured => return Outlook::Done,
             (Order::Rebase(to), _) if cost::is_goal_unwanted(chunk, to, state) || is_lost(to, world) => {
@@ -920,7 +936,14 @@ impl Converter {
                 let since = cx.now();
                 self.seen.insert(
                     chunk,
-                    Seen { sequence, since, is_settled, was_too_small: is_settled, round: self.round },
+                    Seen {
+                        sequence,
+                        since,
+                        is_settled,
+                        was_too_small: is_settled,
+                        round: self.round,
+                        measured_at: None,
+                    },
                 );
                 Ok(Some(CodingOp::Sealed { chunk, base, sealed: None }))
             }
@@ -958,6 +981,9 @@ impl Converter {
     ) -> Result<Option<CodingOp>, String> {
         if base.as_ref().is_some_and(|base| !base.is_valid()) || !equal.is_valid() {
             return Err(OTHER_BASE.into());
+        }
+        if let Some(seen) = self.seen.get_mut(&chunk).filter(|seen| seen.is_settled) {
+            seen.measured_at = Some(epoch);
         }
         let usage = usage.into();
         let measured =
