@@ -212,7 +212,10 @@ impl Work {
         match (next, self) {
             (Next::Rest, _) => return,
             (Next::End(JobEnd::Sealed(_)), _) => stats.seals += 1,
-            (Next::End(JobEnd::Rebuilt { blocks: 1.. }), _) => stats.rebuilds += 1,
+            (Next::End(JobEnd::Rebuilt { blocks: blocks @ 1.. }), _) => {
+                stats.rebuilds += 1;
+                stats.rebuilt_bytes += u64::from(*blocks) * wire::BLOCK_BYTES as u64;
+            }
             (Next::End(JobEnd::Counted(found)), Work::Convert(convert)) if convert.has_goal() => {
                 *if found.base.is_some() { &mut stats.attaches } else { &mut stats.thaws } += 1
             }

@@ -14,6 +14,8 @@ pub struct CodingStats {
     /// What jobs have written to the fragments of new bases, and to one replica of overlays.
     pub sealed_bytes: u64,
     pub overlay_copy_bytes: u64,
+    /// What those rebuilds have written to fragments.
+    pub rebuilt_bytes: u64,
     /// Blocks that were computed from other fragments.
     pub decoded_blocks: u64,
     /// Blocks that were read from compressed bases, other than raw ones.

@@ -22,4 +22,4 @@ pub use hard_disk::HardDisk;
 pub use net::Weather;
 pub use rng::Rng;
 pub use test_io::{NetAsk, TestIo};
-pub use world::{HostId, Speeds, World};
+pub use world::{HostId, Observation, Speeds, World};

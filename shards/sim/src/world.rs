@@ -152,6 +152,16 @@ impl Clock {
     }
 }
 
+/// What a checker can see from outside the nodes.
+pub enum Observation<'a> {
+    /// It arrives at a node.
+    Frame(&'a RawFrame),
+    /// A fault of the processes, the disks or the links at this address may begin or end.
+    Fault(IpAddr),
+}
+
+type Observer = Box<dyn FnMut(Observation<'_>)>;
+
 /// See the module documentation.
 pub struct World {
     now: Timestamp,
@@ -167,6 +177,7 @@ pub struct World {
     new_stops: Vec<HostId>,
     /// If set, notes and events are printed, with this description of frames.
     describe: Option<fn(&RawFrame) -> String>,
+    observer: Option<Observer>,
 }
 
 /// TCP retransmits a packet after this time, then after two, four, … times as long.
@@ -189,6 +200,7 @@ impl World {
             events: 0,
             new_stops: Vec::new(),
             describe: None,
+            observer: None,
         }
     }
 
@@ -220,6 +232,7 @@ impl World {
 
     /// Starts a node on a host without a running one.
     pub fn start<N: Node + 'static>(&mut self, host: HostId, node: N) {
+        self.report_fault(&[self.ip_of(host)]);
         let h = &mut self.hosts[host.0];
         assert!(h.node.is_none(), "{} runs already", h.name);
         h.life.0 += 1;
@@ -243,6 +256,7 @@ impl World {
     }
 
     fn leave(&mut self, host: HostId, kind: CrashKind) {
+        self.report_fault(&[self.ip_of(host)]);
         let h = &mut self.hosts[host.0];
         // Events queued for the old node are now dropped.
         h.life.0 += 1;
@@ -291,6 +305,7 @@ impl World {
 
     /// Delays all events for the node, as if its process were stopped for this time.
     pub fn pause(&mut self, host: HostId, wait: Duration) {
+        self.report_fault(&[self.ip_of(host)]);
         let until = self.now.after(wait);
         let before = std::mem::replace(&mut self.hosts[host.0].paused_until, until);
         // Events that are already waiting stay ahead of new ones.
@@ -299,11 +314,13 @@ impl World {
 
     /// Makes the disk of a host slower by this factor.
     pub fn set_slowness(&mut self, host: HostId, factor: u32) {
+        self.report_fault(&[self.ip_of(host)]);
         self.hosts[host.0].slowness = factor.max(1);
     }
 
     /// Operations that begin on the disk of a host within this time wait for its end.
     pub fn hang_disk(&mut self, host: HostId, time: Duration) {
+        self.report_fault(&[self.ip_of(host)]);
         self.hosts[host.0].disk_hangs_until = self.now.after(time);
     }
 
@@ -335,6 +352,7 @@ impl World {
             return;
         }
         self.note(|_| format!("link {from} -> {to} is cut"));
+        self.report_fault(&[from, to]);
         let generation = self.net.generation;
         for wire in self.net.wires_between(from, to) {
             for side in [Side::Caller, Side::Listener] {
@@ -346,6 +364,7 @@ impl World {
 
     /// Resets all connections between two addresses, like a restarted firewall. Packets in flight are lost.
     pub fn reset_links(&mut self, a: IpAddr, b: IpAddr) {
+        self.report_fault(&[a, b]);
         for wire in self.net.wires_between(a, b) {
             for side in [Side::Caller, Side::Listener] {
                 self.push(Duration::ZERO, Due::Gone(wire, side, "reset by the peer"));
@@ -355,17 +374,20 @@ impl World {
 
     /// The connections that a host has opened to an address lose all packets, as on a broken link of a bond. New ones work.
     pub fn stall_connections(&mut self, host: HostId, to: IpAddr) {
+        self.report_fault(&[self.ip_of(host), to]);
         let of_host = self.net.connections.values_mut().filter(|c| c.caller.host == host && c.ips.1 == to);
         of_host.for_each(|connection| connection.is_stalled = true);
     }
 
     /// Larger frames are lost in this direction. TCP sends them again in vain, so their connections stall.
     pub fn set_mtu(&mut self, from: IpAddr, to: IpAddr, bytes: usize) {
+        self.report_fault(&[from, to]);
         self.net.mtus.insert((from, to), bytes);
     }
 
     /// One packet in this many is lost in this direction, and arrives when TCP has sent it again.
     pub fn set_loss(&mut self, from: IpAddr, to: IpAddr, one_in: u64) {
+        self.report_fault(&[from, to]);
         self.net.losses.insert((from, to), one_in);
     }
 
@@ -376,6 +398,7 @@ impl World {
 
     /// Sets the network problems of a host.
     pub fn set_weather(&mut self, ip: IpAddr, weather: Weather) {
+        self.report_fault(&[ip]);
         if weather == Weather::default() {
             self.net.weather.remove(&ip);
         } else {
@@ -389,6 +412,7 @@ impl World {
             return;
         }
         self.note(|_| format!("link {a} - {b} is whole"));
+        self.report_fault(&[a, b]);
         for wire in self.net.wires_between(a, b) {
             for side in [Side::Caller, Side::Listener] {
                 let Some(connection) = self.net.connections.get_mut(&wire) else { continue };
@@ -452,6 +476,7 @@ impl World {
     }
 
     pub fn disk(&mut self, host: HostId) -> &mut VirtualDisk {
+        self.report_fault(&[self.ip_of(host)]);
         &mut self.hosts[host.0].disk
     }
 
@@ -494,6 +519,17 @@ impl World {
     /// From now on prints every note and every event. `describe` describes frames.
     pub fn print_events(&mut self, describe: fn(&RawFrame) -> String) {
         self.describe = Some(describe);
+    }
+
+    /// From now on tells `observer` of every frame and every fault.
+    pub fn observe(&mut self, observer: impl FnMut(Observation<'_>) + 'static) {
+        self.observer = Some(Box::new(observer));
+    }
+
+    fn report_fault(&mut self, at: &[IpAddr]) {
+        if let Some(observer) = &mut self.observer {
+            at.iter().for_each(|ip| observer(Observation::Fault(*ip)));
+        }
     }
 
     /// Prints a line if events are printed.
@@ -594,6 +630,9 @@ impl World {
         self.events += 1;
         if self.describe.is_some() {
             self.print_event(host, &event);
+        }
+        if let (Some(observer), Event::Frame { frame, .. }) = (&mut self.observer, &event) {
+            observer(Observation::Frame(frame));
         }
         let mark = mark_of(&event);
         for word in [self.now.0, host.0 as u64, mark.0, mark.1] {

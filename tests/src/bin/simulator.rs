@@ -60,6 +60,9 @@ struct Args {
     /// Short runs of erasure coding. Many seeds report as they go, and Ctrl-C ends them with a result.
     #[arg(long, conflicts_with_all = ["campaign", "harsh", "bad_replicas", "encoded", "servers", "lanes", "tenants", "chaos_s"])]
     coding: bool,
+    /// Short runs of the master's jobs, after changes to a cluster of unequal servers and chunks.
+    #[arg(long, conflicts_with_all = ["campaign", "coding", "harsh", "bad_replicas", "encoded", "servers", "lanes", "tenants", "chaos_s"])]
+    background: bool,
     /// Give the files of every seed an encoding, if its servers allow that.
     #[arg(long)]
     encoded: bool,
@@ -133,6 +136,7 @@ fn options(args: &Args) -> Result<Options, String> {
         harsh: args.harsh,
         bad_replicas: args.bad_replicas,
         coding: args.coding,
+        background: args.background,
         encoded: args.encoded,
         chaos: Duration::from_secs(args.chaos_s),
         faults,
@@ -202,7 +206,7 @@ fn one(seed: u64, options: &Options) -> Result<String, String> {
 fn many(args: &Args, options: &Options) -> Result<String, String> {
     let begun = Instant::now();
     let (shown, told) = (AtomicUsize::new(0), AtomicU64::new(0));
-    let is_stopped = if args.coding { catch_signals() } else { Arc::default() };
+    let is_stopped = if args.coding || args.background { catch_signals() } else { Arc::default() };
     let go_on = |totals: &Totals| {
         let before = shown.swap(totals.failures.len(), Ordering::Relaxed);
         totals.failures.iter().skip(before).for_each(|failure| println!("{failure}\n"));

@@ -59,6 +59,12 @@ impl std::fmt::Display for Totals {
             sum.filled.full_copy_bytes >> 10,
             sum.slow_rests
         )?;
+        write!(
+            f,
+            "; jobs copied {} MiB where {} were needed",
+            sum.copied_bytes >> 20,
+            sum.needed_bytes >> 20
+        )?;
         if !sum.coding.is_empty() {
             write!(f, "; erasure coding {:?}", sum.coding)?;
         }
@@ -120,8 +126,8 @@ pub fn run_caught(seed: u64, options: &Options) -> Result<Report, Failure> {
 fn run_once(seed: u64, options: &Options) -> Result<Report, Failure> {
     catch_panic(|| run(seed, options)).unwrap_or_else(|why| {
         let faults = options.plan(seed).chosen(options);
-        let Options { harsh, bad_replicas, coding, encoded, tenants, servers, .. } = *options;
-        Err(Failure { seed, harsh, bad_replicas, coding, encoded, tenants, servers, why, faults })
+        let Options { harsh, bad_replicas, coding, background, encoded, tenants, servers, .. } = *options;
+        Err(Failure { seed, harsh, bad_replicas, coding, background, encoded, tenants, servers, why, faults })
     })
 }
 

@@ -1,5 +1,6 @@
 //! The cluster in the world: where everything runs, how it is started again, how it is asked and checked.
 
+use super::background::JobCheck;
 use super::consistency::Consistency;
 use super::filler::Fillers;
 use super::lanes::LanedClient;
@@ -81,6 +82,9 @@ pub struct Cluster {
     pub(super) lost: BTreeSet<usize>,
     watch: Watch,
     consistency: Consistency,
+    pub(super) jobs: JobCheck,
+    /// The events before this one do not count towards [`MOST_EVENTS`].
+    pub(super) first_counted_event: u64,
     pub(super) disaster: super::disasters::Disaster,
     /// Metadata servers were started from old copies, and may stop for that.
     pub(super) has_old_mds: bool,
@@ -136,6 +140,7 @@ fn speeds(shape: &Shape) -> Speeds {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.consistency.assert_at_end(&self.world, &self.mds);
+        self.assert_jobs_end();
     }
 }
 
@@ -169,6 +174,7 @@ impl Cluster {
         }
         let rooms = if shape.has_sites { 2 } else { 1 };
         let shape = shape.clone();
+        let jobs = JobCheck::new(&mut world);
         Cluster {
             world,
             shape,
@@ -195,6 +201,8 @@ impl Cluster {
             reads_only_data: false,
             watch: Watch::default(),
             consistency: Consistency::default(),
+            jobs,
+            first_counted_event: 0,
             disaster: Default::default(),
             has_old_mds: false,
             has_tenants: options.tenants,
@@ -274,6 +282,7 @@ impl Cluster {
         for host in self.hosts(place) {
             ran |= self.world.is_up(host);
             self.filled_before += self.filled_by(host);
+            self.jobs.shard_ends(&self.world, host);
             self.coding_stats(host).into_iter().for_each(|stats| self.coded.add(stats));
             self.world.crash(host, kind);
         }
@@ -386,7 +395,7 @@ impl Cluster {
                 dir: format!("shard{shard}"),
                 journal_path: format!("shard{shard}/journal"),
                 journal_bytes: 4 << 20,
-                capacity_bytes: self.domains.capacity_of(n).unwrap_or(self.shard_capacity_bytes),
+                capacity_bytes: self.capacity_of(n),
                 data_segments: shards::Segments::ONE,
                 sharers: 1, // Each has a disk of its own.
                 map_cache_bytes: if self.reads_only_data { 4 << 20 } else { 20 << 10 },
@@ -436,9 +445,13 @@ impl Cluster {
 
     /// Lets the next thing happen and the clients go on.
     pub fn step(&mut self) -> Result<(), String> {
+        self.try_step().inspect_err(|_| self.jobs.skip())
+    }
+
+    fn try_step(&mut self) -> Result<(), String> {
         self.world.step();
         let most = MOST_EVENTS * self.shape.cs.div_ceil(10) as u64;
-        if self.world.events() > most {
+        if self.world.events() - self.first_counted_event > most {
             return Err(format!("more than {most} events: something spins"));
         }
         for host in self.world.take_stops() {
@@ -566,6 +579,7 @@ impl Cluster {
                 }
             }
         }
+        self.watch_background();
         self.consistency.check_when_due(&self.world, &self.mds)?;
         self.watch.look_at_world(&self.world)
     }
@@ -826,6 +840,22 @@ impl Cluster {
             Some(Workload::new(&self.clients, files, Answers::default(), self.shape.readers, rng));
         self.fillers = rng.one_in(FILLED_RUNS).then(|| Fillers::new(&self.clients, rng));
         Ok(())
+    }
+
+    /// A new chunk server on a host of its own.
+    pub(super) fn add_cs(&mut self, capacity_bytes: u64) -> Result<(), String> {
+        let n = self.cs.len();
+        let hosts =
+            (0..self.shape.shards).map(|s| self.world.add_host(&format!("cs{}.{s}", n + 1), ip(2, n)));
+        self.cs.push(Cs { hosts: hosts.collect(), id: CsId(0), incarnation: 0 });
+        self.shape.cs += 1;
+        self.domains.set_capacity(n, capacity_bytes);
+        self.make_cs(n)
+    }
+
+    /// Of each shard.
+    pub(super) fn capacity_of(&self, n: usize) -> u64 {
+        self.domains.capacity_of(n).unwrap_or(self.shard_capacity_bytes)
     }
 
     pub(super) fn make_cs(&mut self, n: usize) -> Result<(), String> {

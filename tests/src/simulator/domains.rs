@@ -44,6 +44,10 @@ impl Domains {
         self.capacities.get(&server).copied()
     }
 
+    pub fn set_capacity(&mut self, server: usize, bytes: u64) {
+        self.capacities.insert(server, bytes);
+    }
+
     pub fn check_writes(&self) -> Result<(), String> {
         for (chunk, servers) in acknowledged::take() {
             let domains: BTreeSet<_> = servers.iter().map(|cs| self.checked.get(cs)).collect();

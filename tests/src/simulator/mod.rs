@@ -8,11 +8,13 @@
 //! - the cluster heals: every chunk has all replicas in sync, every metadata server has the same, consistent state;
 //! - the replicas of every chunk are equal, block by block, on their disks;
 //! - the archive on the chunk servers gives the state of the metadata servers;
+//! - the master's jobs come to rest, and have copied and taken no more than was needed (`background/`);
 //! - no server stopped by itself, no client hangs.
 
 mod addresses;
 mod archive;
 mod audit;
+mod background;
 mod bad_mds;
 mod bad_replicas;
 mod campaign;
@@ -108,6 +110,8 @@ pub struct Options {
     pub bad_replicas: bool,
     /// Plans of [`Plan::of_coding`], whatever the other options say of plans.
     pub coding: bool,
+    /// Plans of [`Plan::of_background`], likewise.
+    pub background: bool,
     /// Every plan that can has an encoding, and not only one in eight.
     pub encoded: bool,
     /// Only these faults of the plan. `None`: all.
@@ -133,6 +137,7 @@ impl Default for Options {
             harsh: false,
             bad_replicas: false,
             coding: false,
+            background: false,
             encoded: false,
             faults: None,
             shrink_runs: 0,
@@ -150,6 +155,9 @@ impl Options {
     pub fn plan(&self, seed: u64) -> Plan {
         if self.coding {
             return Plan::of_coding(seed);
+        }
+        if self.background {
+            return Plan::of_background(seed);
         }
         // Seven shares no factor with the other numbers by which seeds are divided into kinds.
         let mut plan = match (self.bad_replicas || matches!(seed % 7, 2 | 5), self.harsh) {
@@ -197,6 +205,9 @@ pub struct Report {
     /// What erasure coding has done, and the steps of its jobs that faults have waited for and hit.
     pub coding: coding::Counts,
     pub struck: BTreeMap<engine::JobStep, u64>,
+    /// What the master's jobs have copied, and what the run needed.
+    pub copied_bytes: u64,
+    pub needed_bytes: u64,
 }
 
 /// `trace`, `errors` and `heal_ms`, which each run has for itself, stay as they are.
@@ -220,6 +231,8 @@ impl std::ops::AddAssign for Report {
         self.looks += more.looks;
         self.shared_names += more.shared_names;
         self.snapshot_checks += more.snapshot_checks;
+        self.copied_bytes += more.copied_bytes;
+        self.needed_bytes += more.needed_bytes;
     }
 }
 
@@ -249,8 +262,9 @@ pub struct Failure {
     pub harsh: bool,
     /// As [`Options::bad_replicas`].
     pub bad_replicas: bool,
-    /// As [`Options::coding`] and [`Options::encoded`].
+    /// As [`Options::coding`], [`Options::background`] and [`Options::encoded`].
     pub coding: bool,
+    pub background: bool,
     pub encoded: bool,
     /// As [`Options::tenants`].
     pub tenants: bool,
@@ -266,9 +280,10 @@ impl Failure {
     pub fn command(&self) -> String {
         let numbers: Vec<String> = self.faults.iter().map(|(n, _)| n.to_string()).collect();
         format!(
-            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{}{}{}{} --faults {} --trace",
+            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{}{}{}{}{} --faults {} --trace",
             self.seed,
             if self.coding { " --coding" } else { "" },
+            if self.background { " --background" } else { "" },
             if self.encoded { " --encoded" } else { "" },
             if self.harsh { " --harsh" } else { "" },
             if self.tenants { " --tenants" } else { "" },
@@ -301,12 +316,15 @@ pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
     let mut cluster = Cluster::new(plan.seed, &plan.shape, options);
     let outcome = match &plan.images {
         Some(images) => coding::play(&mut cluster, plan, images, options),
+        None if options.background => background::play(&mut cluster, plan, options),
         None => play::play(&mut cluster, plan, options),
     };
+    let outcome = cluster.end_run(outcome);
     outcome.map_err(|why| Failure {
         seed: plan.seed,
         harsh: plan.shape.harsh,
         coding: options.coding,
+        background: options.background,
         encoded: options.encoded,
         tenants: options.tenants,
         bad_replicas: options.bad_replicas,

@@ -22,6 +22,7 @@ enum Runs {
     Harsh,
     BadReplicas,
     Coding,
+    Background,
     /// The three kinds of plans in turn.
     Any,
     Scenario(scenarios::Scenario),
@@ -299,8 +300,8 @@ fn run_with(runs: Runs, seed: u64, mutant: Option<Mutant>) -> Result<(), String>
         return scenarios::run(scenario, seed, mutant);
     }
     let (harsh, bad_replicas) = (matches!(runs, Harsh), matches!(runs, BadReplicas));
-    let options =
-        Options { harsh, bad_replicas, coding: matches!(runs, Coding), mutant, ..Options::default() };
+    let (coding, background) = (matches!(runs, Coding), matches!(runs, Background));
+    let options = Options { harsh, bad_replicas, coding, background, mutant, ..Options::default() };
     run_caught(seed, &options).map(drop).map_err(|failure| failure.why)
 }
 

@@ -5,6 +5,7 @@
 //! that those it has meet more often.
 
 use super::Options;
+use super::background::Change;
 use super::bad_replicas::ReplicaFault;
 use super::coding::{Images, Trap, Victim};
 use shards::sim::Rng;
@@ -203,6 +204,8 @@ pub enum What {
     Configure(&'static str, u64),
     /// All files get another failure domain: replicas that share a rack must move, primaries too.
     FailureDomain(&'static str),
+    /// Only in the plans of [`Plan::of_background`].
+    Change(Change),
 }
 
 impl What {
@@ -234,6 +237,7 @@ impl What {
             | What::RemoveMds(_)
             | What::Revoke(_)
             | What::Configure(..)
+            | What::Change(_)
             | What::FailureDomain(_) => {}
         }
     }
@@ -281,6 +285,7 @@ impl What {
             What::Maintenance(_) => "maintenance",
             What::Configure(..) => "set-config",
             What::FailureDomain(_) => "set-attr",
+            What::Change(change) => change.name(),
         }
     }
 }
@@ -323,6 +328,7 @@ impl fmt::Display for What {
                 write!(f, "{name} of {}{}", Place::Cs(*cs), if *force { ", at once" } else { "" })
             }
             What::Losses { first, count } => write!(f, "{name} of {count} from {} on", Place::Cs(*first)),
+            What::Change(change) => write!(f, "{change:?}"),
             What::AtStep(trap) => write!(f, "{name}: {trap:?}"),
             What::KeepCs(n) | What::Maintenance(n) | What::LossForGood(n) | What::FragmentsLoseBlocks(n) => {
                 write!(f, "{name} of {}", Place::Cs(*n))

@@ -265,6 +265,7 @@ impl Player<'_> {
                 self.order(soon, Later::Pause(client, then.after(STILL)));
             }
             What::StrandedFill => self.strand_fill(fault.lasts, then),
+            What::Change(change) => unreachable!("{change:?} needs the disks of a run of background work"),
             What::LossForGood(cs) => self.cluster.lose(cs),
             What::Losses { first, count } => self.cluster.lose_servers(first, count),
             What::FragmentsLoseBlocks(cs) => self.cluster.punch_fragments(cs),

@@ -1,7 +1,7 @@
 //! The scenarios by name. A scenario is a short run that arranges one interleaving, where a plan leaves that to chance.
 
 use super::campaign::catch_panic;
-use super::{disasters, fences, hosts, lane_races, late_writes, locks, mds_disks, stale_copies};
+use super::{background, disasters, fences, hosts, lane_races, late_writes, locks, mds_disks, stale_copies};
 use shards::mutant::{Mutant, choose};
 
 pub type Scenario = fn(u64) -> Result<(), String>;
@@ -100,6 +100,11 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("runs-are-forked-ahead", super::related_clones::runs_are_forked_ahead),
     ("fork-passes-checkpoint", super::related_clones::fork_passes_checkpoint),
     ("fork-is-late", super::related_clones::fork_is_late),
+    ("thin-disks-come-to-rest", background::scenarios::thin_disks_come_to_rest),
+    ("encoding-changes-beside-a-guest", background::scenarios::encoding_changes_beside_a_guest),
+    ("overlays-fill-the-cluster", background::scenarios::overlays_fill_the_cluster),
+    ("snapshots-are-thawed", background::scenarios::snapshots_are_thawed),
+    ("new-master-follows-a-trim", background::scenarios::new_master_follows_a_trim),
     ("clones-are-trimmed", super::placement::clones_are_trimmed),
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
@@ -160,7 +165,7 @@ pub const ALL: &[(&str, Scenario)] = &[
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.
 pub fn run(scenario: Scenario, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
     choose(mutant);
-    let outcome = catch_panic(|| scenario(seed));
+    let outcome = catch_panic(|| background::with_job_check(|| scenario(seed)));
     choose(None);
     outcome?
 }

@@ -1,5 +1,6 @@
 //! The simulator in `cargo test`. These tests only compute, so nothing else on the machine can disturb them.
 
+mod background;
 mod coding;
 mod disasters;
 mod heap;

@@ -6,6 +6,8 @@ use pstorage_tests::simulator::scenarios;
 #[test]
 fn the_scenarios_hold() {
     for (name, scenario) in &scenarios::ALL[scenarios::TESTED_ELSEWHERE..] {
-        (1..=3).for_each(|seed| scenario(seed).unwrap_or_else(|why| panic!("{name}, seed {seed}: {why}")));
+        for seed in 1..=3 {
+            scenarios::run(*scenario, seed, None).unwrap_or_else(|why| panic!("{name}, seed {seed}: {why}"));
+        }
     }
 }

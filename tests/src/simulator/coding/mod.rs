@@ -180,6 +180,8 @@ pub(super) fn play(
         cluster.recover_images(backup)?;
     }
     if images.ending == Ending::TooManyLost {
+        cluster.jobs_end()?;
+        cluster.leave_broken();
         cluster.lose_too_many_fragments()?;
     }
     cluster.report_work(&mut report);
