@@ -22,7 +22,6 @@ enum Runs {
     Harsh,
     BadReplicas,
     Coding,
-    Background,
     /// The three kinds of plans in turn.
     Any,
     Scenario(scenarios::Scenario),
@@ -300,8 +299,8 @@ fn run_with(runs: Runs, seed: u64, mutant: Option<Mutant>) -> Result<(), String>
         return scenarios::run(scenario, seed, mutant);
     }
     let (harsh, bad_replicas) = (matches!(runs, Harsh), matches!(runs, BadReplicas));
-    let (coding, background) = (matches!(runs, Coding), matches!(runs, Background));
-    let options = Options { harsh, bad_replicas, coding, background, mutant, ..Options::default() };
+    let options =
+        Options { harsh, bad_replicas, coding: matches!(runs, Coding), mutant, ..Options::default() };
     run_caught(seed, &options).map(drop).map_err(|failure| failure.why)
 }
 

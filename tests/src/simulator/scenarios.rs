@@ -102,6 +102,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("fork-is-late", super::related_clones::fork_is_late),
     ("thin-disks-come-to-rest", background::scenarios::thin_disks_come_to_rest),
     ("encoding-changes-beside-a-guest", background::scenarios::encoding_changes_beside_a_guest),
+    ("thaws-do-not-fit", background::scenarios::thaws_do_not_fit),
     ("overlays-fill-the-cluster", background::scenarios::overlays_fill_the_cluster),
     ("snapshots-are-thawed", background::scenarios::snapshots_are_thawed),
     ("new-master-follows-a-trim", background::scenarios::new_master_follows_a_trim),

@@ -114,7 +114,7 @@ pub struct JobCheck {
     refusal: Option<Refusal>,
     needed: u64,
     /// When the last check ended.
-    checked_at: Option<Timestamp>,
+    checked_at: Timestamp,
     is_skipped: bool,
 }
 
@@ -206,7 +206,11 @@ impl Cluster {
     }
 
     fn last_job_check(&mut self) -> Result<(), String> {
-        if self.jobs.is_skipped || self.jobs.checked_at == Some(self.world.now()) {
+        if self.jobs.is_skipped {
+            return Ok(());
+        }
+        self.look_at_jobs(true);
+        if self.jobs.checked_at > self.jobs.active_at.max(self.jobs.written_at) {
             return Ok(());
         }
         (self.workload, self.fillers, self.sharers) = (None, None, None);
@@ -220,6 +224,9 @@ impl Cluster {
     }
 
     pub(super) fn jobs_end_and_rest(&mut self, shortest: Duration) -> Result<(), String> {
+        if std::env::var_os("FIGURES").is_some() {
+            eprintln!("FIG begins at {} events", self.world.events());
+        } // TEMP
         let outcome = self.come_to_rest(shortest).and_then(|()| self.check_costs());
         outcome.inspect_err(|_| self.jobs.skip())
     }
@@ -227,11 +234,6 @@ impl Cluster {
     /// Of all chunk servers.
     pub(super) fn used_bytes(&self) -> u64 {
         self.jobs.used.values().sum()
-    }
-
-    /// The most that they have held since the last check.
-    pub(super) fn peak_bytes(&self) -> u64 {
-        self.jobs.peak
     }
 
     fn come_to_rest(&mut self, shortest: Duration) -> Result<(), String> {
@@ -287,13 +289,15 @@ impl Cluster {
         if !faults.is_empty() {
             return Err(format!("{}: {figures}", faults.join(", and ")));
         }
-        if std::env::var_os("FIGURES").is_some() { eprintln!("FIG {figures}; events {}", self.world.events()); } // TEMP
+        if std::env::var_os("FIGURES").is_some() {
+            eprintln!("FIG {figures}; events {}", self.world.events());
+        } // TEMP
         self.world.note(|_| format!("the jobs rest: {figures}"));
         let (used, jobs) = (self.used_bytes(), &mut self.jobs);
         jobs.needed += jobs.needs.copy_bytes();
         jobs.needs.reset();
         (jobs.copied_before, jobs.used_before) = (jobs.copied, jobs.used.clone());
-        (jobs.peak, jobs.refusal, jobs.checked_at) = (used, None, Some(self.world.now()));
+        (jobs.peak, jobs.refusal, jobs.checked_at) = (used, None, self.world.now());
         Ok(())
     }
 

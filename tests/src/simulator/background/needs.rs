@@ -11,7 +11,7 @@ use mds::state::{Stage, State, queries};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use wire::extents::EXTENT_BYTES;
-use wire::{ChunkId, CsId, Epoch, FileId, Role};
+use wire::{ChunkId, CsId, Epoch, Role};
 
 /// The extent of an overlay that holds its header and its bitmap.
 const HEADER: u32 = u32::MAX;
@@ -50,8 +50,8 @@ impl Place {
 }
 
 struct Chunk {
-    /// The file for which it was made. That file's snapshots may have it by now.
-    disk: FileId,
+    /// The same for a file and its snapshots.
+    disk: String,
     place: Place,
     /// Its replicas, and whether it read a base, when its needs were last added up.
     had: Vec<CsId>,
@@ -168,7 +168,7 @@ impl Needs {
             if !self.chunks.contains_key(&view.chunk) {
                 self.inherit(view.chunk, state);
                 let (had, had_base) = (place.in_sync.clone(), place.reads_a_base());
-                let disk = view.file;
+                let disk = state.path_of(view.file).split('@').next().unwrap_or_default().to_string();
                 self.chunks
                     .insert(view.chunk, Chunk { disk, place: Place::default(), had, had_base, extents: 0 });
             }
@@ -272,9 +272,11 @@ impl Needs {
                 chunk.bytes() * place.servers().filter(|cs| !chunk.had.contains(cs)).count() as u64;
             let is_thawing = place.base.is_some_and(|(_, stage)| stage == Stage::Thawing);
             if is_thawing || chunk.had_base && !place.reads_a_base() {
-                let disk = chunk.disk;
+                let disk = &chunk.disk;
                 thawed.extend(
-                    place.servers().flat_map(|cs| writers.iter().map(move |w| (*cs, disk, *w.0, *w.1))),
+                    place
+                        .servers()
+                        .flat_map(|cs| writers.iter().map(move |w| (*cs, disk.clone(), *w.0, *w.1))),
                 );
             }
             if place.base.is_some() && !chunk.had_base {

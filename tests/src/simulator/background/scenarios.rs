@@ -74,6 +74,23 @@ pub fn encoding_changes_beside_a_guest(seed: u64) -> Result<(), String> {
     [disk, other].iter().try_for_each(|disk| disk.verify(cluster))
 }
 
+/// Coded disks take most of the servers, and are to go back to replicas. Only some fit, and a guest still gets its space.
+pub fn thaws_do_not_fit(seed: u64) -> Result<(), String> {
+    let cluster = &mut cluster_of(seed, &[200; 3])?;
+    let (mut other, mut disks) = (Disk::new(cluster, "other", 1)?, Vec::new());
+    for (n, chunks) in [7, 4, 2].into_iter().enumerate() {
+        disks.push(Disk::full(cluster, &format!("disk{n}"), chunks)?);
+        disks[n].set_encoding(cluster, "2+1")?;
+        cluster.jobs_end_and_rest(REST)?;
+    }
+    disks.iter().try_for_each(|disk| disk.set_encoding(cluster, "none"))?;
+    cluster.run_for(REST)?;
+    let has_space = other.try_write(cluster, 0..1, 9)?;
+    cluster.jobs_end_and_rest(REST)?;
+    require(has_space, "the guest is refused")?;
+    disks.iter().try_for_each(|disk| disk.verify(cluster))
+}
+
 /// A guest rewrites scattered parts of a coded disk until no space is left, and later discards the rest.
 pub fn overlays_fill_the_cluster(seed: u64) -> Result<(), String> {
     const CHUNKS: usize = 16;
