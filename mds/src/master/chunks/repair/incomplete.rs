@@ -9,7 +9,7 @@
 use super::{Plan, World, families};
 use crate::master::chunks::placement::{Claim, CsView, are_together, is_domain_full};
 use crate::master::chunks::work::Urgency;
-use crate::state::{ChunkView, SetAction, SetChange};
+use crate::state::{ChunkView, Liveness, SetAction, SetChange};
 use shards::mutant::{Mutant, on};
 use wire::data::MAX_REPLICAS;
 use wire::mds_api::FailureDomain;
@@ -62,9 +62,14 @@ impl Leaver<'_> {
             [policy.tier, self.server.tier].contains(&to.tier)
                 && self.rest.iter().all(|other| other.host_id != to.host_id)
         };
+        // Without `per-domain` the copy completes the set, which then gives up a replica whose server only restarts.
+        let is_worth_it = || {
+            let is_awaited = |cs| world.fitness(cs).for_repair() == Liveness::Inactive;
+            self.urgency() == Urgency::Exposed || !view.with_role(Role::Stale).any(is_awaited)
+        };
         view.role_of(to.cs) != Some(Role::InSync)
             && (self.server.leaving || is_apart())
-            && (!policy.is_capped() || takes_its_place())
+            && (if policy.is_capped() { takes_its_place() } else { is_worth_it() })
             && world.pool.is_well(to)
             && world.fitness(to.cs).serves_repair()
             && world.is_reachable(view, to.cs)

@@ -176,6 +176,20 @@ fn replicas_that_have_to_share_a_room_do_not_stay_on_one_host() {
 }
 
 #[test]
+fn a_set_with_a_shared_host_waits_for_a_server_that_restarts() {
+    let (mut b, cs) = Bench::of_today(6, 2);
+    b.balance_margin = 0.0;
+    b.set(ROOT, "replicas", "4:2");
+    b.file("disk", &[vec![cs[0], cs[1], cs[2], cs[4]]]);
+    b.iterations(10);
+    b.disconnect(cs[4]);
+    let ChunkView { chunk, epoch, .. } = b.views()[0];
+    b.change(vec![SetChange { chunk, epoch, action: SetAction::Drop { cs: vec![cs[4]], force: false } }]);
+    b.iterations(200);
+    assert_eq!(b.copies(), 0);
+}
+
+#[test]
 fn a_chunk_that_is_in_too_few_domains_is_copied_like_one_that_lacks_a_replica() {
     let (mut b, cs) = Bench::of_today(4, 3);
     (b.balance_margin, b.fill_iterations) = (0.0, 10);
