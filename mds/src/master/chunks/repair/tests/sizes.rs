@@ -105,7 +105,7 @@ fn moves_end_whatever_the_sizes_and_the_delays() {
         let (mut b, cs) = Bench::of_disks(&disks, &format!("{width}:1"));
         b.pool.set_max_partners(12 * rng.below(2) as usize);
         b.fill_iterations = 1 + rng.below(20) as u32;
-        b.report_iterations = cs.iter().map(|cs| (*cs, 5 * rng.below(10) + 4)).collect();
+        b.report_iterations = cs.iter().map(|cs| (*cs, 5 * rng.below(10))).collect();
         let (mut used, mut chunks) = (vec![0; cs.len()], Vec::new());
         for _ in 0..8 * cs.len() {
             // The first servers get most.
@@ -118,18 +118,21 @@ fn moves_end_whatever_the_sizes_and_the_delays() {
             }
         }
         b.fill(&chunks);
-        let (before, fullest) = (b.imbalance(), b.levels().1);
+        let before = b.imbalance();
         println!("seed {seed}");
         b.settle();
         println!("{} copies of {} replicas, levels {:?}", b.copies(), chunks.len() * width, b.levels());
         assert!(b.copies() as usize <= 3 * chunks.len() * width, "seed {seed}");
-        assert!(b.imbalance() <= before && b.levels().1 <= fullest, "seed {seed}");
+        assert!(b.imbalance() <= before, "seed {seed}");
+        // The largest chunk is an eighth of the smallest disk. With two replicas, a large disk may have one of each chunk.
+        assert!(width > 1 || b.levels().1 - b.levels().0 <= 0.16, "seed {seed}");
     }
 }
 
 #[test]
 fn chunks_that_no_server_has_counted_do_not_move_to_and_fro() {
     let (mut b, cs) = Bench::of_disks(&[1, 2, 3, 4].map(|host| (host, 2 * GB)), "3:2");
+    b.set(ROOT, "chunk-size", "256M");
     b.are_counted = false;
     let mut chunks = vec![(200 * MB, cs[..3].to_vec())];
     chunks.extend(in_turn(&cs, 3, 40).into_iter().map(|place| (MB, place)));
