@@ -140,6 +140,13 @@ fn shareable(
     // A write in progress was admitted as one that needs no new extent.
     let is_written = source.locks.has_write(&blocks_of(nth));
     let (place, crcs) = committed(source, nth).filter(|_| is_same && !is_written)?;
+    if on(Mutant::ShareOnlyFromIdleSource)
+        && (source.info.committed != related.sequence
+            || source.written_before > scope.cut_of(related.chunk)
+            || source.locks.has_no_op && nth == 0)
+    {
+        return None;
+    }
     let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
     (digest(&crcs) == offered.digest && can_share).then_some((place, crcs))
 }

@@ -241,6 +241,8 @@ pub enum Mutant {
     TrustEqualChecksums,
     /// A learner takes extents from a related chunk whatever its version.
     ShareFromAnyVersion,
+    /// A learner takes no extents of a related clone that is being written.
+    ShareOnlyFromIdleSource,
     /// A process that adopts a session goes on under the write leases of its predecessor.
     PredecessorIsNotFenced,
     /// It carries out again what its predecessor had asked of the metadata servers.

@@ -183,6 +183,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (RebuildInMaintenance, Quick, Scenario(super::maintenance::host_is_in_maintenance), 1),
     (ForgetStopGrants, Quick, Scenario(super::maintenance::hosts_take_turns_to_stop), 1),
     (TrustEqualChecksums, Quick, Scenario(super::related_clones::chunks_are_forked_ahead), 1),
+    (ShareOnlyFromIdleSource, Quick, Scenario(super::placement::written_clones_keep_sharing), 1),
     (ShareFromAnyVersion, Quick, Scenario(super::related_clones::extent_source_is_written), 1),
     (KeepMapsOfClone, Slow, Harsh, 4),
     (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 19),
