@@ -15,7 +15,7 @@ pub const LINE_SEEDS: u64 = 12;
 
 impl Disk {
     fn copied_blocks(&self) -> u64 {
-        let stats = self.cluster.world.hosts().into_iter().filter_map(|host| self.cluster.coding_stats(host));
+        let stats = self.cluster.world.hosts().filter_map(|host| self.cluster.coding_stats(host));
         stats.map(|stats| stats.overlay_copy_bytes).sum::<u64>() / BLOCK_BYTES as u64
     }
 

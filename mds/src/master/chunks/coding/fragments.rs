@@ -10,7 +10,7 @@ use super::balance::Balance;
 use super::base_scan::BaseScan;
 use super::jobs::{Jobs, Task};
 use super::{World, placed};
-use crate::master::chunks::placement::{self, BasePolicy, CsView, Deviation, Missing};
+use crate::master::chunks::placement::{self, BasePolicy, Claim, CsView, Deviation, Missing};
 use crate::master::chunks::risk::{self, Risk};
 use crate::master::chunks::scan_budget::ScanBudget;
 use crate::master::chunks::scheduler::{Priority, Scheduler};
@@ -319,14 +319,15 @@ impl Rebuilder {
                     let is_leaving = world.view(fragment.cs).is_some_and(|view| view.leaving);
                     let tries_another =
                         !is_changing && (is_leaving || jobs.failures(id) % (2 * MAX_TRIES) == MAX_TRIES);
-                    let to =
-                        tries_another.then(|| new_place(subject, id, world, scheduler, cx).ok()).flatten();
+                    let to = tries_another
+                        .then(|| new_place(subject, id, world, jobs, scheduler, cx).ok())
+                        .flatten();
                     waits |=
                         to.is_none() && !start(subject, id, fragment.cs, true, world, jobs, scheduler, cx);
                     to.map(|to| FragmentStep::Move { to: Some(to) })
                 }
                 (None, _) if !is_changing && is_lost(subject, fragment.cs, world) => {
-                    let to = new_place(subject, id, world, scheduler, cx);
+                    let to = new_place(subject, id, world, jobs, scheduler, cx);
                     waits |= to == Err(Outlook::Again);
                     to.ok().map(|to| FragmentStep::Move { to: Some(to) })
                 }
@@ -459,6 +460,7 @@ fn new_place(
     subject: &Subject<'_>,
     id: ChunkId,
     world: &World<'_>,
+    jobs: &mut Jobs<'_>,
     scheduler: &Scheduler,
     cx: &mut Context<'_>,
 ) -> Result<CsId, Outlook> {
@@ -485,7 +487,13 @@ fn new_place(
         placement::choose(&candidates, policy, 1, 1, &beside, random)?.pop()
     };
     let chosen = chosen.or_else(on_restricted).ok_or(Outlook::Done)?;
-    if scheduler.may_receive(chosen, Priority::Repair) { Ok(chosen) } else { Err(Outlook::Again) }
+    let has_room = |server: &CsView| server.room_for(Claim::Repair) > jobs.reserved(chosen);
+    let fits = missing.is_below_minimum || world.view(chosen).is_some_and(has_room);
+    if !fits || !scheduler.may_receive(chosen, Priority::Repair) {
+        return Err(Outlook::Again);
+    }
+    jobs.reserve(id, chosen, subject.bytes_of_fragment());
+    Ok(chosen)
 }
 
 /// Returns false if the server has no slot.
