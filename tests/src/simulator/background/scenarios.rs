@@ -93,8 +93,17 @@ pub fn thaws_do_not_fit(seed: u64) -> Result<(), String> {
 
 /// A guest rewrites scattered parts of a coded disk until no space is left, and later discards the rest.
 pub fn overlays_fill_the_cluster(seed: u64) -> Result<(), String> {
-    const CHUNKS: usize = 16;
-    let cluster = &mut cluster_of(seed, &[300; 3])?;
+    const CHUNKS: usize = 44;
+    /// A fragment fits into the reserve of such a server.
+    const EXTENTS: u64 = 832;
+    let cluster = &mut cluster_of(seed, &[EXTENTS; 3])?;
+    let has_freed_a_fifth = |cluster: &Cluster, when: &str| {
+        let used = used_extents(cluster);
+        require(
+            used <= 3 * EXTENTS * 4 / 5,
+            &format!("{when} the trim, each server holds {} extents", used / 3),
+        )
+    };
     let mut disk = Disk::new(cluster, "disk", CHUNKS)?;
     disk.set_encoding(cluster, "2+1")?;
     for half in [0..CHUNKS / 2, CHUNKS / 2..CHUNKS] {
@@ -113,11 +122,11 @@ pub fn overlays_fill_the_cluster(seed: u64) -> Result<(), String> {
         }
     }
     cluster.configure("mds.encode.after", 2)?;
-    cluster.run_for(REST)?;
+    cluster.jobs_end_and_rest(REST)?;
+    has_freed_a_fifth(cluster, "before")?;
     (0..CHUNKS).try_for_each(|n| disk.discard(cluster, n * CHUNK_EXTENTS + kept..(n + 1) * CHUNK_EXTENTS))?;
     cluster.jobs_end_and_rest(REST)?;
-    let used = used_extents(cluster);
-    require(used <= 900 * 4 / 5, &format!("after the trim, the servers still hold {used} of 900 extents"))?;
+    has_freed_a_fifth(cluster, "after")?;
     disk.write(cluster, CHUNK_EXTENTS - 1..CHUNK_EXTENTS, 3)?;
     disk.verify(cluster)
 }
