@@ -251,8 +251,13 @@ pub struct Running(pub Child);
 
 impl Running {
     pub fn start(program: &str, args: &[&str]) -> Running {
+        Running::start_with(program, args, &[])
+    }
+
+    pub fn start_with(program: &str, args: &[&str], env: &[(&str, &str)]) -> Running {
         let child = Command::new(programs().join(program))
             .args(args)
+            .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())

@@ -257,11 +257,13 @@ pub fn repetition_meets_a_delegation(seed: u64) -> Result<(), String> {
     let make = Call::Make { parent, name, kind, mode: 0o755, uid: 0, gid: 0, target, done };
     cluster.world.message::<client::ClientCore>(admin, make);
     cluster.run_for(Duration::from_millis(50))?;
-    for name in (0..12).map(|n| n.to_string()) {
-        cluster.client_does(holder, "create", |done| create(parent, name, true, done))?;
+    let request = MdsRequest::Delegate { client: Default::default(), directory: parent, files: 1 };
+    cluster.client_does(holder, "delegate", |done| Call::Mds { request, done })?;
+    // After the crash of a process, its kernel would still deliver the answer.
+    for place in [Client(0), Mds(master)] {
+        cluster.crash(place, CrashKind::Power);
     }
-    cluster.crash(Client(0), CrashKind::Power);
-    cluster.restart_master()?;
+    cluster.start(Mds(master));
     cluster.world.heal_all();
     cluster.run_for(Duration::from_secs(10))?;
     match result.try_recv() {

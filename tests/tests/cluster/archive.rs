@@ -180,11 +180,11 @@ fn a_host_without_a_key_restores_from_a_directory_with_the_newest_password() {
     b.admin(&["recovery", "--finish"]).ok();
 }
 
-/// The other address stands for another host.
+/// The chunk server calls by TCP from another address, as from another host.
 #[test]
 fn the_only_metadata_server_is_destroyed_and_no_answered_change_is_lost() {
     let mut b = Bare::at("only-mds", "127.0.0.2").start();
-    let _cs = b.start_cs();
+    let _cs = b.start_cs_with(&[("PSTORAGE_LOCAL_SOCKETS", "off")]);
     let (mds, addr) = (b.dir.path("mds"), address_of(&b.dir.path("mds")));
     wait_until("the first generation", LONG, || heads(&b.dir.path("cs")).len() == 1);
     let names: Vec<String> = (0..20).map(|n| format!("/vm{n}.img")).collect();

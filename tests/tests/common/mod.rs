@@ -242,10 +242,15 @@ impl Bare {
 
     /// Makes a chunk server in `cs` and starts it. Returns when it is active and all its files exist.
     pub fn start_cs(&self) -> Running {
+        self.start_cs_with(&[])
+    }
+
+    /// The same with these variables in its environment.
+    pub fn start_cs_with(&self, env: &[(&str, &str)]) -> Running {
         let cs = self.dir.path("cs");
         let shape = ["--shards", "1", "--capacity", "256M", "--journal-size", "4M"];
         self.admin(&[&["make-cs", "-r", &cs], &shape[..]].concat()).ok();
-        let running = Running::start("pstorage-csd", &["-r", &cs, "--etc", &self.dir.path("etc")]);
+        let running = Running::start_with("pstorage-csd", &["-r", &cs, "--etc", &self.dir.path("etc")], env);
         wait_until("the chunk server is active", Duration::from_secs(20), || {
             self.admin(&["--json", "stat"]).text.contains("\"active\"")
                 && Path::new(&cs).join("shards-made").exists()
