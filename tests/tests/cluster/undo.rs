@@ -30,8 +30,8 @@ const REPLACE: &str = "p trash restore $V --replace";
 const SNAPSHOT: &str = "p snapshot create $V s";
 const RESTORE_SNAPSHOT: &str = "p trash restore $V@s && p snapshot rollback -y $V s";
 const TRUNCATION: &str = ": >mnt$V";
-/// It ends within a block of the data, and the same open file is then written to.
-const SHRINK: &str = "dd if=/dev/zero of=mnt$V bs=5000 seek=1 count=1 status=none";
+/// It ends within a block of the data, whose rest is zeroed and then written to.
+const SHRINK: &str = "truncate -s 5000 mnt$V && echo more >>mnt$V";
 
 const fn way(prepare: &'static str, destroy: &'static str, undo: &'static str) -> Way {
     Way { prepare, destroy, undo }
@@ -154,8 +154,7 @@ impl Site {
         let mut last = 1;
         write(last);
         // As POSIX says, programs of one host share a file, unless QEMU has locked it. The trash keeps what one truncates.
-        let truncates =
-            |way: &Way| [TRUNCATION, SHRINK].contains(&way.destroy) || way.destroy.starts_with("truncate");
+        let truncates = |way: &Way| way.destroy == TRUNCATION || way.destroy.starts_with("truncate");
         for way in WAYS.iter().filter(|way| !(is_unlocked_on_mount && truncates(way))) {
             self.must(volume, way.prepare);
             let said = self.run(volume, way.destroy).expect_err(&format!("{volume}: {}", way.destroy));
@@ -329,7 +328,7 @@ fn qemu_img_does_not_copy_a_disk_that_a_front_end_writes_to() {
         let said = site.run(volume, &convert("mnt$V")).expect_err(volume);
         assert!(said.contains("\"write\" lock"), "{volume}: {said}");
         site.must(volume, &convert("-U mnt$V"));
-        site.must(volume, &format!("{SNAPSHOT} && {}", convert("mnt$V@s")));
+        site.must(volume, &format!("{SNAPSHOT} && {}", convert("mnt$D/.snapshots/$(basename $V)@s")));
     }
     drop(guest);
     daemon.ask(&["detach", &attached]).ok();
