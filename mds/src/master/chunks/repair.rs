@@ -2,7 +2,7 @@
 //! from the state.
 //!
 //! Chunks are looked at when something about them changed (their set, one of their servers), and by a slow scan of all
-//! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
+//! chunks, which finds what no event reported. A new master begins with those whose sets are unusual. A change of a server may concern millions of chunks: these are read a
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::chunks::placement`] where; this
 //! module decides when, keeps that in the [`WorkTable`], and asks the [`Scheduler`] for slots. Data that is
 //! in no danger moves when the [`rebalancer`] says so, and [`primary_roles`] brings primaries to the hosts of their writers.
@@ -57,6 +57,7 @@ use primary_roles::PrimaryRoles;
 use priority_chunks::PriorityChunks;
 use progress::Progress;
 use rebalancer::Rebalancer;
+use roaring::RoaringTreemap;
 use round::Round;
 use senders::Senders;
 use shards::{ConnId, Timestamp};
@@ -129,6 +130,8 @@ pub struct Repair {
     out_of_space: BTreeSet<ChunkId>,
     /// Changed servers, and how far their chunks have been read.
     news: VecDeque<(CsId, Round)>,
+    /// The chunks with unusual sets that an earlier master has left, and that are not read yet. `None` until the first step.
+    inherited: Option<Vec<RoaringTreemap>>,
     /// The last shard that was considered for copies: the next step begins after it.
     last_source: Option<Source>,
     progress: Progress,
@@ -395,7 +398,10 @@ impl Repair {
         }
         self.priority_chunks.expire(world.now);
         self.work.release_reported(world.now);
-        budget.spend(|budget| self.read_pending_changes(world, budget));
+        budget.spend(|budget| {
+            self.read_pending_changes(world, budget);
+            self.read_inherited(world, budget);
+        });
         budget.spend(|budget| self.scan(world, budget));
         self.try_unplaceable(world);
         self.review_fills(world);
@@ -731,6 +737,25 @@ impl Repair {
                 self.news.push_back((cs, round));
             }
         }
+    }
+
+    /// Queues the next chunks that were left unfinished before this mastership. The scan may take hours to reach them.
+    fn read_inherited(&mut self, world: &World<'_>, budget: &mut usize) {
+        let chunks = world.state.chunks();
+        let mut inherited = self.inherited.take().unwrap_or_else(|| chunks.unusual_sets().cloned().collect());
+        for unread in &mut inherited {
+            while *budget > 0
+                && let Some(chunk) = unread.min().map(ChunkId)
+            {
+                unread.remove(chunk.0);
+                *budget = budget.saturating_sub(chunks.weight_of(chunk));
+                let view = world.state.chunk(chunk).filter(|_| !self.work.is_queued(chunk));
+                if let Some(view) = view.filter(|view| world.wants(view)) {
+                    self.look(&view, world);
+                }
+            }
+        }
+        self.inherited = Some(inherited);
     }
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.

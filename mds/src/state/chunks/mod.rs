@@ -200,6 +200,12 @@ impl Chunks {
         self.index.of_server(cs).into_iter().flat_map(move |ids| chunks_behind(ids, after))
     }
 
+    /// The chunks that may need repair, whatever their policies: first those with a replica that is not in sync, then those
+    /// that have another number of replicas than most, the fewest first.
+    pub fn unusual_sets(&self) -> impl Iterator<Item = &RoaringTreemap> {
+        self.index.unusual_sets()
+    }
+
     /// Whether a server has a replica of the chunk, of any role.
     pub fn is_on(&self, cs: CsId, chunk: ChunkId) -> bool {
         self.index.of_server(cs).is_some_and(|chunks| chunks.contains(chunk.0))

@@ -587,6 +587,22 @@ fn a_replica_of_a_full_set_leaves_before_another_one_comes() {
 }
 
 #[test]
+fn a_new_master_finds_unfinished_sets_long_before_its_scan_does() {
+    let mut b = Bench::new();
+    let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
+    b.set(ROOT, "replicas", "3:2");
+    b.file("whole", &vec![cs.clone(); 30_000]);
+    let file = b.file("unfinished", &[cs[..2].to_vec(), cs.clone()]);
+    let last = b.state.chunks_of(file, 1).next().unwrap();
+    let action = SetAction::Drop { cs: vec![cs[2]], force: false };
+    b.change(vec![SetChange { chunk: last.chunk, epoch: last.epoch, action }]);
+    b.repair = Repair::default();
+    b.iterations(3);
+    assert!(!b.repair.scanned);
+    assert_eq!(b.copies(), 2);
+}
+
+#[test]
 fn a_cancelled_removal_moves_nothing_more() {
     let mut b = Bench::new();
     let cs: Vec<CsId> = (1..=5).map(|host| b.server(host, "")).collect();
