@@ -117,6 +117,9 @@ impl Complaints<'_> {
             let is_learner = |report: &&ChunkReport| {
                 cx.state.chunk(report.chunk).is_some_and(|view| view.role_of(cs) == Some(Role::Learner))
             };
+            for report in chunks.iter().filter(|report| reason == Reason::Full && is_learner(report)) {
+                self.repair.lacks_space(report.chunk, cs, now);
+            }
             // Counted once for all chunks that fail together.
             if self.registry.exclusions.suspect(cs, now)
                 && let Some(report) = chunks.iter().find(is_learner)

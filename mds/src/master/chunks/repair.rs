@@ -20,6 +20,7 @@ mod balance;
 mod convergence;
 mod families;
 mod family_scan;
+mod full_targets;
 mod heat;
 mod incomplete;
 mod levels;
@@ -52,6 +53,7 @@ use crate::state::{
     ChunkView, Liveness, RepairStep, SetAction, SetChange, SetOutcome, State, chunks_behind, queries,
 };
 use families::{Busy, QueuePositions};
+use full_targets::FullTargets;
 use moves::{Launcher, Orders};
 use primary_roles::PrimaryRoles;
 use priority_chunks::PriorityChunks;
@@ -140,6 +142,7 @@ pub struct Repair {
     priority_chunks: PriorityChunks,
     senders: Senders,
     space: FreeSpace,
+    full_targets: FullTargets,
     queue_positions: QueuePositions,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
@@ -220,6 +223,11 @@ impl Repair {
     pub fn could_not_fill(&mut self, primary: CsId, cs: CsId, now: Timestamp) {
         let (times, last) = self.unfilled.entry((primary, cs)).or_insert((0, now));
         (*times, *last) = (times.saturating_add(1), now);
+    }
+
+    /// A learner has no space for its copy.
+    pub fn lacks_space(&mut self, chunk: ChunkId, learner: CsId, now: Timestamp) {
+        self.full_targets.note(chunk, learner, now);
     }
 
     /// If the primary has failed too often in a row to fill this replica: how often, and how long ago the last time.
@@ -398,6 +406,9 @@ impl Repair {
         }
         self.priority_chunks.expire(world.now);
         self.work.release_reported(world.now);
+        for cs in self.full_targets.take_relieved(world.servers, world.now) {
+            self.look_at_server(cs, world.state);
+        }
         budget.spend(|budget| {
             self.read_pending_changes(world, budget);
             self.read_inherited(world, budget);
@@ -660,7 +671,9 @@ impl Repair {
                             }
                             continue;
                         }
-                        let has_room = |claim| space::admits(&world.servers[&target], claim, &self.work);
+                        let bytes = || space::copy_bytes(chunk, source.0, Some(target), world);
+                        let has_room =
+                            |claim| space::admits(&world.servers[&target], claim, bytes, &self.work);
                         let is_ahead = |related_clone: &ChunkId| ahead.contains(related_clone);
                         if scheduler.may_receive(target, priority)
                             && claim.is_none_or(has_room)
@@ -840,8 +853,12 @@ impl Repair {
             };
         }
         let failures = |cs| self.failures(&view, cs, world.now);
-        let is_unfillable =
-            |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER) || !world.is_reachable(&view, cs);
+        let is_full = |cs| self.full_targets.has_refused(chunk, cs);
+        let is_unfillable = |cs| {
+            failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER)
+                || !world.is_reachable(&view, cs)
+                || is_full(cs)
+        };
         if let Some(action) =
             world.needless_learner(&view, is_unfillable).or_else(|| world.slow_member(&view))
         {
@@ -864,6 +881,7 @@ impl Repair {
         let is_ready = |cs: CsId| world.can_be_filled(&view, cs, is_unfillable);
         let one_is_ready = view.with_role(Role::Stale).any(is_ready);
         let live = |cs| match world.fitness(cs).for_repair() {
+            _ if is_stale(cs) && is_full(cs) => Liveness::Offline,
             Liveness::Active if one_is_ready && is_stale(cs) && !is_ready(cs) => Liveness::Inactive,
             live => live,
         };

@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
-/// Within this time a server's report shows a deletion.
-const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+/// Within this time a server's report shows what has changed.
+pub const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 const DROPS_PER_STEP: usize = 64;
 
 /// What a copy of a chunk from one server adds to another, or to one without its related clones.
@@ -26,9 +26,12 @@ pub fn copy_bytes(chunk: ChunkId, from: CsId, to: Option<CsId>, world: &World<'_
     Sizes::on(from, world.at_present()).expected().taken(&[chunk], to)[0]
 }
 
-/// Whether the recent copies and jobs on a server leave room for another copy.
-pub fn admits(server: &CsView, claim: Claim, work: &WorkTable) -> bool {
-    server.room_for(claim) > work.reserved(server.cs) || on(Mutant::RepairFillsCluster)
+/// Whether the recent copies and jobs on a server leave room for another copy. One that may use the last space has to fit
+/// beside them, or all would stay incomplete.
+pub fn admits(server: &CsView, claim: Claim, bytes: impl FnOnce() -> u64, work: &WorkTable) -> bool {
+    let reserved = work.reserved(server.cs);
+    let needed = if claim == Claim::BelowMinimum && reserved > 0 { reserved + bytes() } else { reserved };
+    server.room_for(claim) > needed || on(Mutant::RepairFillsCluster)
 }
 
 struct Change {

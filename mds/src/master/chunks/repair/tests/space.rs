@@ -46,3 +46,24 @@ fn a_full_server_drops_duplicates_but_no_replica_that_a_chunk_needs() {
         assert!(b.views().iter().all(|view| view.in_sync().count() >= 2));
     }
 }
+
+#[test]
+fn a_copy_that_was_refused_for_space_is_tried_again_only_when_there_is_more() {
+    let (mut b, cs) = bench(&[1, 2, 3], "2:2");
+    let file = b.file("hit", &[vec![cs[0], cs[1]]]);
+    b.file("kept", &vec![vec![cs[1], cs[2]]; 400]);
+    let leave_out = |b: &mut Bench| {
+        let ChunkView { chunk, epoch, .. } = b.state.chunks_of(file, 0).next().unwrap();
+        b.change(vec![SetChange { chunk, epoch, action: SetAction::Drop { cs: vec![cs[1]], force: true } }]);
+        chunk
+    };
+    leave_out(&mut b);
+    b.run_until(100, |b| b.copies() == 1);
+    let chunk = leave_out(&mut b);
+    b.repair.lacks_space(chunk, cs[1], b.now);
+    b.iterations(1500);
+    assert_eq!((b.copies(), b.repair.stage(chunk)), (1, Stage::WithoutPlace));
+    b.replica_bytes = Some(GB / 4 - GB / 400);
+    b.run_until(100, Bench::is_whole);
+    assert_eq!(b.copies_to[&cs[1]], 2);
+}
