@@ -112,6 +112,9 @@ impl Complaints<'_> {
                 self.progress.unreached(report.chunk, &[primary], servers);
             }
         }
+        if changes.is_empty() && reason == Reason::Full {
+            chunks.iter().for_each(|report| self.repair.member_lacks_space(report.chunk));
+        }
         // A suspect that must stay is reported again and again: marked each time, it would never get repairs again.
         for &cs in suspects.iter().filter(|_| !changes.is_empty()) {
             let is_learner = |report: &&ChunkReport| {

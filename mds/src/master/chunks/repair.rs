@@ -11,7 +11,7 @@
 //! Invariants:
 //! - of the chunks that a shard leads, one that a request waits for is copied first ([`priority_chunks`]), then that with
 //!   the fewest in-sync replicas, and those in no danger last;
-//! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
+//! - copies in progress, from a shard and to a server, count in the scheduler, unless damage or a full replica holds them up;
 //! - no chunk waits for a copy of a lower priority, neither for its slot nor as a related clone;
 //! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
 //! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
@@ -228,6 +228,13 @@ impl Repair {
     /// A learner has no space for its copy.
     pub fn lacks_space(&mut self, chunk: ChunkId, learner: CsId, now: Timestamp) {
         self.full_targets.note(chunk, learner, now);
+    }
+
+    /// A replica that the set needs has no space for a write that the others hold. Until it has, no learner is filled.
+    pub fn member_lacks_space(&mut self, chunk: ChunkId) {
+        if self.work.fill(chunk).is_some() {
+            self.work.set_held_up(chunk, true);
+        }
     }
 
     /// If the primary has failed too often in a row to fill this replica: how often, and how long ago the last time.

@@ -72,7 +72,7 @@ pub struct Fill {
     pub conn: ConnId,
     pub began: Timestamp,
     pub told_at: Timestamp,
-    /// The primary can't read some blocks, and waits for another replica that has them. Others use the slots meanwhile.
+    /// The primary waits for a replica that has blocks which it can't read, or for space on one. Others use the slots meanwhile.
     pub is_held_up: bool,
     /// A learner was in sync before, and gets only what it has missed.
     pub catches_up: bool,

@@ -13,7 +13,7 @@ use wire::{ChunkId, CsId};
 struct Refusals {
     chunks: RoaringTreemap,
     last_at: Timestamp,
-    /// The least that the server has had free since its reports show the last refusal.
+    /// The least that the server has had free since the last refusal.
     free_bytes: u64,
 }
 
@@ -37,11 +37,11 @@ impl FullTargets {
         self.0.retain(|cs, refusals| {
             let Some(server) = servers.get(cs) else { return false };
             let ago = now.since(refusals.last_at);
+            refusals.free_bytes = refusals.free_bytes.min(server.free_bytes);
             if ago < super::space::REPORTED_WITHIN {
                 return true;
             }
             let has_space = server.free_bytes > refusals.free_bytes || server.room_for(Claim::Repair) > 0;
-            refusals.free_bytes = server.free_bytes;
             let is_due = has_space || ago >= super::TRY_AGAIN_AFTER;
             relieved.extend(is_due.then_some(*cs));
             !is_due
