@@ -110,10 +110,11 @@ pub(super) fn watch(chunks: &mut Chunks, id: ChunkId, offer: &Listing) {
 }
 
 /// Whether an extent that the offer marks for `related` had the offered contents at the watermark `committed` too. What a
-/// younger chunk shares with the chunk `id`, it has had since it was forked. An older one may have got it just before.
-fn is_offered_at(committed: Sequence, related: Version, id: ChunkId) -> bool {
+/// younger chunk shares with the chunk `id`, it has had since it was forked, or it had holes there before a thaw. An older one
+/// may have got it just before, and so may any that a thaw offers: it shares nothing yet.
+fn is_offered_at(committed: Sequence, related: Version, id: ChunkId, offered: &Extent) -> bool {
     committed == related.sequence
-        || committed < related.sequence && related.chunk > id
+        || committed < related.sequence && related.chunk > id && offered.is_shared
         || on(Mutant::ShareFromAnyVersion)
 }
 
@@ -128,7 +129,7 @@ fn shareable(
 ) -> Option<(Place, Crcs)> {
     let source = parts.chunks.get(related.chunk)?;
     let is_proven = |committed, written_before| {
-        is_offered_at(committed, related, id) && written_before <= scope.cut_of(related.chunk)
+        is_offered_at(committed, related, id, offered) && written_before <= scope.cut_of(related.chunk)
     };
     let watch = parts.chunks.watches.get(id, related.chunk).filter(|watch| watch.is_untouched(nth));
     let is_same = is_proven(source.info.committed, source.written_before)
@@ -144,7 +145,8 @@ fn shareable(
         return None;
     }
     let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
-    (Extent::of(&crcs).digest == offered.digest && can_share).then_some((place, crcs))
+    let Extent { blocks, digest, .. } = Extent::of(&crcs);
+    ((blocks, digest) == (offered.blocks, offered.digest) && can_share).then_some((place, crcs))
 }
 
 /// Makes the chunk `id` name the offered extents of its related clones. Leaves only those marked in the offer that it took.
