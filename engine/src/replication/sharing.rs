@@ -60,6 +60,10 @@ pub(super) fn send(
     sequence: u64,
     listed: Result<Done, StoreError>,
 ) {
+    if let Ok(Done::Extents(listing)) = &listed {
+        let (chunk, sources) = (set.chunk.0, &listing.related_clones);
+        tracing::debug!(chunk, ?sources, extents = marked(listing), "offering extents");
+    }
     let listing = match listed {
         Ok(Done::Extents(listing)) if listing.shares_any() && !cx.verify.is_damaged(set.chunk) => listing,
         _ => return drop(flights.remove(sequence)),
@@ -68,6 +72,10 @@ pub(super) fn send(
     let Cargo::Copy { to, .. } = &flight.cargo else { unreachable!("an offer is a copy") };
     let to = to.clone();
     send_to(cx, set, flights, sequence, &listing, to);
+}
+
+fn marked(listing: &Listing) -> usize {
+    listing.extents.iter().filter(|extent| extent.same_as != 0).count()
 }
 
 fn send_to(
@@ -210,7 +218,10 @@ pub(super) fn on_offer(cx: &mut Context, conn: ConnId, head: Head, meta: &DataMe
 
 pub(super) fn answer(cx: &mut Context, conn: ConnId, head: Head, result: Result<Done, StoreError>) {
     let meta = match result {
-        Ok(Done::Extents(taken)) => DataMeta { crcs: taken.encode(), ..DataMeta::default() },
+        Ok(Done::Extents(taken)) => {
+            tracing::debug!(chunk = head.chunk.0, extents = marked(&taken), "took extents");
+            DataMeta { crcs: taken.encode(), ..DataMeta::default() }
+        }
         Ok(other) => unreachable!("an offer ends with {other:?}"),
         Err(error) => return cx.out.reply(conn, &head, Kind::Stored, status_of(&error)),
     };

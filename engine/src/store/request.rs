@@ -199,6 +199,8 @@ impl Suspended {
         missing: &[PageId],
     ) -> u64 {
         let id = self.add(parts, request, missing.len() as u32);
+        let related_clones = self.entries[&id].request.related_clones().into_iter().flatten();
+        parts.chunks.watches.begin_loading(id, related_clones.map(|related| related.chunk));
         for &(chunk, number) in missing {
             parts.read_page(chunk, number, Waiter::Request { id, need: Need::Usual });
         }
@@ -280,6 +282,9 @@ impl Suspended {
         let entry = self.entries.remove(&id).expect("a request resumes once");
         assert_eq!(entry.pages_left, 0, "a request resumes while its map pages are being read");
         chunks.held(entry.request.lock().0).locks.release(id);
+        if entry.request.related_clones().is_some() {
+            chunks.watches.end_loading(id);
+        }
         (entry.request, entry.failed)
     }
 }

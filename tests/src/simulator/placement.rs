@@ -208,6 +208,27 @@ pub fn clones_spread(seed: u64, servers: usize, clones: usize) -> Result<(), Str
     }
 }
 
+/// Writes a block to each disk, all at once.
+fn write_to_all(cluster: &mut Cluster, disks: &[Disk], offset: usize) -> Result<(), String> {
+    let (tell, hear) = std::sync::mpsc::channel();
+    for &Disk { file, .. } in disks {
+        let (tell, data) = (tell.clone(), Buf::from_slice(&[2; BLOCK_BYTES]));
+        let done: client::Done<()> = Box::new(move |result| drop(tell.send(result)));
+        let write = Call::Write { file, offset: offset as u64, data, how: WriteHow::default(), done };
+        cluster.world.message::<client::ClientCore>(cluster.admin, write);
+    }
+    let (until, mut left) = (cluster.world.now().after(5 * QUIET), disks.len());
+    while left > 0 {
+        match hear.try_recv() {
+            Ok(Ok(())) => left -= 1,
+            Ok(Err(why)) => return Err(format!("write: {why}")),
+            Err(_) if cluster.world.now() > until => return Err("a write does not end".into()),
+            Err(_) => cluster.step()?,
+        }
+    }
+    Ok(())
+}
+
 /// All clones write without a pause for as long as they are moved. Each batch of them brings one copy of the template's data.
 pub fn written_clones_keep_sharing(seed: u64) -> Result<(), String> {
     const COMMON: usize = 12;
@@ -218,9 +239,7 @@ pub fn written_clones_keep_sharing(seed: u64) -> Result<(), String> {
         (0..clones).map(|n| template.clone_as(cluster, n)).collect::<Result<Vec<Disk>, String>>()?;
     let (mut copies, mut copied_at) = (0, cluster.world.now());
     while copies == 0 || cluster.world.now().since(copied_at) < Duration::from_millis(500) {
-        for disk in &disks {
-            write(cluster, disk.file, COMMON * EXTENT, BLOCK_BYTES, 2)?;
-        }
+        write_to_all(cluster, &disks, COMMON * EXTENT)?;
         if cluster.world.now().since(copied_at) > QUIET {
             return Err("the clones are not spread".into());
         }

@@ -1,5 +1,8 @@
 //! What is written to the extent sources of an offer until the checkpoint that takes their extents. So a source that is
 //! written all the time still shares the extents that those writes leave alone.
+//!
+//! Only a map page in memory shows what is shared, and a request locks only its own chunk. So the cache keeps the pages of
+//! watched chunks, and of those whose pages a listing or an offer is still loading.
 
 use super::Chunk;
 use crate::store::EXTENT_BLOCKS;
@@ -47,31 +50,48 @@ impl Watch {
 }
 
 #[derive(Default)]
-pub struct Watches(Vec<Watch>);
+pub struct Watches {
+    all: Vec<Watch>,
+    /// Suspended requests, with each of their related clones.
+    loading: Vec<(u64, ChunkId)>,
+}
 
 impl Watches {
     pub fn add(&mut self, watches: Vec<Watch>) {
-        self.0.extend(watches);
+        self.all.extend(watches);
     }
 
     /// These blocks of a chunk change, or it is deleted.
     #[inline]
     pub fn note(&mut self, chunk: ChunkId, blocks: &Range<u32>) {
-        if !self.0.is_empty() {
+        if !self.all.is_empty() {
             self.note_in_all(chunk, blocks);
         }
     }
 
     #[cold]
     fn note_in_all(&mut self, chunk: ChunkId, blocks: &Range<u32>) {
-        self.0.iter_mut().filter(|watch| watch.source == chunk).for_each(|watch| watch.note(blocks));
+        self.all.iter_mut().filter(|watch| watch.source == chunk).for_each(|watch| watch.note(blocks));
+    }
+
+    pub fn begin_loading(&mut self, request: u64, related_clones: impl Iterator<Item = ChunkId>) {
+        self.loading.extend(related_clones.map(|chunk| (request, chunk)));
+    }
+
+    pub fn end_loading(&mut self, request: u64) {
+        self.loading.retain(|(other, _)| *other != request);
+    }
+
+    pub fn needs_pages_of(&self, chunk: ChunkId) -> bool {
+        self.all.iter().any(|watch| watch.source == chunk)
+            || self.loading.iter().any(|(_, other)| *other == chunk)
     }
 
     pub fn get(&self, taker: ChunkId, source: ChunkId) -> Option<&Watch> {
-        self.0.iter().find(|watch| (watch.taker, watch.source) == (taker, source))
+        self.all.iter().find(|watch| (watch.taker, watch.source) == (taker, source))
     }
 
     pub fn end(&mut self, taker: ChunkId) {
-        self.0.retain(|watch| watch.taker != taker);
+        self.all.retain(|watch| watch.taker != taker);
     }
 }

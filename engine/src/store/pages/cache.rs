@@ -376,13 +376,13 @@ impl PageCache {
             }
             let is_full = self.in_memory() > max;
             let (id, number) = self.clock.pop_front().expect("more than the maximum");
-            let is_original = chunks.pending.is_original(id);
+            let is_source = chunks.pending.is_original(id) || chunks.watches.needs_pages_of(id);
             // The list still has pages that were emptied or have gone to a fork, and those of deleted chunks.
             let Some(chunk) = chunks.get_mut(id).filter(|chunk| chunk.pages.contains(number)) else {
                 self.dropped = self.dropped.saturating_sub(1);
                 continue;
             };
-            let is_needed = !is_full || is_original || chunk.needs_page(number);
+            let is_needed = !is_full || is_source || chunk.needs_page(number);
             let page = chunk.pages.get_mut(number).expect("just seen");
             // Until its checkpoint is committed, only the old version of the page can be read from disk.
             if !is_needed && !page.used && page.checkpoint <= committed {

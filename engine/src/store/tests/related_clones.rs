@@ -166,3 +166,22 @@ fn a_source_that_is_being_written_shares_the_extents_that_the_writes_leave_alone
     let is_behind = |_: &mut Bench, offer: &mut Listing| offer.related_clones[0].sequence = Sequence(5);
     assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0, 1, 2, 3], "it has had them since its fork");
 }
+
+#[test]
+fn extents_are_listed_and_taken_although_the_map_pages_exceed_the_cache() {
+    const PAGES: u32 = 16;
+    let mut b = Bench::new();
+    (0..PAGES).for_each(|page| b.put(1, page * PAGE_BLOCKS, &[1; 16], 1 + u64::from(page)));
+    b.store.note_committed(ChunkId(1), Sequence(PAGES.into()));
+    let ticket = b.clone_chunk(1, 2);
+    b.ok(ticket);
+    b.put(3, 100, &[2], 1);
+    b.apply();
+    let mut b = b.crash(1);
+    b.store.note_committed(ChunkId(1), Sequence(PAGES.into()));
+    b.store.disk.config.map_cache_bytes = 2 * crate::store::MAP_PAGE_MEMORY;
+    let offer = b.list(2, 1);
+    assert_eq!(marked(&offer).len(), PAGES as usize);
+    let ticket = b.share(3, offer, 2);
+    assert_eq!(marked(&b.listing_of(ticket)).len(), PAGES as usize);
+}

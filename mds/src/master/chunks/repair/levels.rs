@@ -7,10 +7,9 @@
 //! The *imbalance* of a tier is the sum of its servers' squared levels, each weighted by the server's space. It is least when
 //! the levels are equal, and it rises when data takes more space. Balancing only makes moves that lower it, so it ends.
 
-use super::World;
-use super::moves::{Hop, Moves};
+use super::moves::{Hop, Launcher, Moves};
 use crate::master::chunks::placement::{Claim, CsView, UNDERFULL};
-use crate::master::chunks::scheduler::{Flow, Flows};
+use crate::master::chunks::scheduler::Flow;
 use crate::master::chunks::sizes::Cost;
 use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
@@ -38,6 +37,8 @@ pub struct Level {
     pub margin: f64,
     /// What rebalancing leaves free.
     pub floor: f64,
+    /// What repairs and the jobs of coding have reserved.
+    reserved: f64,
 }
 
 impl Level {
@@ -51,6 +52,7 @@ impl Level {
             total: view.total_bytes.max(1) as f64,
             margin: view.margin_bytes as f64,
             floor: view.floor_bytes(Claim::Rebalance) as f64,
+            reserved: 0.0,
         }
     }
 
@@ -73,12 +75,12 @@ impl Level {
     }
 
     pub fn fits_rebalancing(&self, bytes: f64) -> bool {
-        self.most + bytes + self.floor <= self.total
+        self.most + self.reserved + bytes + self.floor <= self.total
     }
 
     /// Whether this part of its margin stays free if it takes so much.
     pub fn fits(&self, bytes: f64, part: f64) -> bool {
-        self.most + bytes + self.margin * part <= self.total
+        self.most + self.reserved + bytes + self.margin * part <= self.total
     }
 }
 
@@ -101,14 +103,17 @@ pub struct Levels {
 }
 
 impl Levels {
-    pub fn new(world: &World<'_>, moves: &Moves, of_fragments: &Flows) -> Levels {
-        let flows = moves.flows();
+    pub fn new(moves: &Moves, launcher: &Launcher<'_>) -> Levels {
+        let (world, flows) = (launcher.world, moves.flows());
         let mut tiers = BTreeMap::<u8, Sums>::new();
         let there =
             world.servers.values().filter(|view| !view.leaving && world.fitness(view.cs).serves_repair());
         let servers = there.map(|view| {
+            let flow = flows.on(view.cs, &launcher.scheduler.fragment_moves);
+            // The moves in progress have reservations too.
+            let reserved = launcher.work.reserved(view.cs).saturating_sub(flow.taken_bytes) as f64;
             let (level, sums) =
-                (Level::of(view, flows.on(view.cs, of_fragments)), tiers.entry(view.tier).or_default());
+                (Level { reserved, ..Level::of(view, flow) }, tiers.entry(view.tier).or_default());
             sums.used += view.total_bytes.saturating_sub(view.free_bytes) as f64;
             sums.total += level.total;
             (view.cs, level)
@@ -174,7 +179,7 @@ mod tests {
     use shards::sim::Rng;
 
     fn level(used: f64, total: f64) -> Level {
-        Level { tier: 0, least: used, most: used, total, margin: 0.0, floor: 0.0 }
+        Level { tier: 0, least: used, most: used, total, margin: 0.0, floor: 0.0, reserved: 0.0 }
     }
 
     #[test]

@@ -253,7 +253,9 @@ impl Moves {
                 batch.begun = 0;
             }
             let (hop, chunk) = (batch.hops[0].rest, batch.chunks[batch.begun]);
-            let Some(to) = world.servers.get(&hop.to).filter(|to| can_take(to, batch.priority, world)) else {
+            let bytes = batch.hops[0].taken_bytes[batch.begun];
+            let Some(to) = world.servers.get(&hop.to).filter(|to| can_take(to, bytes, batch.priority, world))
+            else {
                 return false;
             };
             let is_copied = |chunk: &ChunkId| {
@@ -281,9 +283,9 @@ impl Moves {
 }
 
 /// What leaves a full server may use half of the margin of another one.
-fn can_take(to: &CsView, priority: Priority, world: &World<'_>) -> bool {
-    let is_shed = priority == Priority::Drain && to.free_bytes > to.margin_bytes / 2;
-    world.pool.is_well(to) && (is_shed || to.room_bytes() > 0)
+fn can_take(to: &CsView, bytes: u64, priority: Priority, world: &World<'_>) -> bool {
+    let is_shed = priority == Priority::Drain && to.free_bytes >= to.margin_bytes / 2 + bytes.max(1);
+    world.pool.is_well(to) && (is_shed || to.room_bytes() >= bytes.max(1))
 }
 
 /// Whether a chunk has all its replicas on servers that are up and stay, and room for one more or can spare one.

@@ -147,7 +147,7 @@ impl Rebalancer {
         if world.balance_margin <= 0.0 {
             return self.blocked.clear();
         }
-        let levels = Levels::new(world, &self.moves, &launcher.scheduler.fragment_moves);
+        let levels = Levels::new(&self.moves, launcher);
         let checks = CHECKS_PER_TICK * ticks;
         let planner = &mut Planner { world, levels, moves: &mut self.moves, launcher, random, checks };
         while let Some(chunk) = planner.look().and_then(|()| self.blocked.pop_first()) {
