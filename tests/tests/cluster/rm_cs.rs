@@ -166,16 +166,16 @@ fn a_drain_is_refused_if_only_servers_that_have_the_chunks_have_room() {
     c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "1G"]);
     c.admin(&["set-config", "mds.balance.margin=0"]);
     c.admin(&["set-attr", "/", "chunk-size=4M"]);
-    let image = pattern(4, 140 << 8);
+    let image = pattern(4, 240 << 8);
     write_synced(&c.mnt("image"), &image);
-    c.up_with(&["--cs", "4", "--capacity", "128M"]);
+    c.up_with(&["--cs", "4", "--capacity", "256M"]);
     c.wait_healthy();
     wait_until("the data is counted", LONG, || {
-        c.try_admin(&["rm-cs", "--dry-run", "1"]).text.contains("move 140 MB")
+        c.try_admin(&["rm-cs", "--dry-run", "1"]).text.contains("move 240 MB")
     });
     let before = replicas_on(&c, 1);
     c.try_admin(&["rm-cs", "1"]).refused(&[
-        "would move 140 MB",
+        "would move 240 MB",
         "MB of free space",
         "failure-domain",
         "Nothing was changed",
