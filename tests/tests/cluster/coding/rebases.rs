@@ -186,7 +186,7 @@ fn a_chunk_that_is_rewritten_at_once_is_thawed_and_a_clone_keeps_its_template() 
 }
 
 #[test]
-fn many_clones_share_one_copy_of_their_template_after_a_thaw() {
+fn thawed_clones_share_one_copy_of_a_template_that_stays_coded() {
     const CLONES: usize = 70;
     let c = cluster("coding-thaws", 3, "256M");
     c.admin(&["set-attr", "/", "encoding=2+1"]);
@@ -204,9 +204,11 @@ fn many_clones_share_one_copy_of_their_template_after_a_thaw() {
 
     c.admin(&["set-attr", "/", "encoding=none"]);
     c.admin(&["encode", "--wait", "/"]);
-    wait_until("the template and what differs are there three times", LONG, || {
-        used_bytes(&c) < 3 * (9 * MIB + CLONES * EXTENT)
-    });
+    wait_until(
+        "beside the base of the template, its data and what differs are there three times",
+        LONG,
+        || used_bytes(&c) < 13 * MIB + 3 * (9 * MIB + CLONES * EXTENT),
+    );
     clones.iter_mut().for_each(|clone| clone.write(EXTENT, 800, 1));
     clones.iter().chain([&template]).for_each(Image::verify);
 }

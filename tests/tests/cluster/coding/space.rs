@@ -113,7 +113,8 @@ fn thin_data_stays_replicated_and_a_trimmed_line_goes_back() {
     let [mut thin, mut image] = ["/thin", "/image"].map(|path| Image::create(&client, path, 8));
     trim(&mut thin);
     assert_eq!(encode(&c, &client, "/thin", "4+2"), 0);
-    assert_eq!(progress(&client, "/thin").small, 1);
+    let of_thin = progress(&client, "/thin");
+    assert_eq!(of_thin.small, of_thin.chunks);
 
     assert_eq!(encode(&c, &client, "/image", "4+2"), 1);
     trim(&mut image);
