@@ -900,10 +900,10 @@ impl Primary {
 
     /// A peer has answered an offer of shared extents.
     pub fn on_shared(&mut self, cx: &mut Context, from: SocketAddr, answer: &Frame) {
-        let Some((_, flight)) = self.flights.of_forward(answer.head.request) else { return };
-        if let Cargo::Share(taking) = &mut flight.cargo {
-            taking.answered(from, &sharing::taken(answer));
-            flight.has_stored(from);
+        let Some((sequence, flight)) = self.flights.of_forward(answer.head.request) else { return };
+        if matches!(flight.cargo, Cargo::Share(_)) {
+            Taking::answered(cx, &self.set, sequence, flight, from, answer);
+            self.flights.progressed_at = cx.io.now();
             return self.advance_share(cx);
         }
         self.backfill.skip(from, &sharing::taken(answer));

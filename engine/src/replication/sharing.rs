@@ -17,7 +17,7 @@ use super::repair::PIECE_BLOCKS;
 use super::request::{Body, ClientRequest, head_for};
 use super::set::ReplicaSet;
 use super::status_of;
-use crate::ranges::merged;
+use crate::ranges::{merged, pieces, split_held};
 use crate::store::{Done, EXTENT_BLOCKS, StoreError, WriteVersion};
 use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId};
@@ -70,6 +70,12 @@ pub(super) fn send(
     send_to(cx, set, flights, sequence, &listing, to);
 }
 
+fn frame_of(set: &ReplicaSet, sequence: u64, forward: u64, offer: &Listing) -> Frame {
+    let head = Head { flags: flags::FILL, ..head_for(Kind::Share, forward, set, &EVERYTHING) };
+    let meta = DataMeta { sequence: Sequence(sequence), crcs: offer.encode(), ..DataMeta::default() };
+    Frame::data(head, &meta, Buf::empty())
+}
+
 fn send_to(
     cx: &mut Context,
     set: &ReplicaSet,
@@ -79,9 +85,7 @@ fn send_to(
     to: Peers,
 ) {
     let flight = flights.get_mut(sequence);
-    let head = Head { flags: flags::FILL, ..head_for(Kind::Share, flight.forward, set, &EVERYTHING) };
-    let meta = DataMeta { sequence: Sequence(sequence), crcs: offer.encode(), ..DataMeta::default() };
-    to.iter().for_each(|peer| cx.out.send(*peer, Frame::data(head, &meta, Buf::empty())));
+    to.iter().for_each(|peer| cx.out.send(*peer, frame_of(set, sequence, flight.forward, offer)));
     (flight.awaits_store, flight.waiting) = (false, to);
     flights.progressed_at = cx.io.now();
 }
@@ -91,8 +95,11 @@ fn send_to(
 /// them, so an activation in between makes the replicas equal again.
 pub(super) struct Taking {
     pub request: ClientRequest,
-    /// The blocks with data that the local store has taken.
+    /// What the local store has taken, and the blocks with data there.
+    offer: Listing,
     taken: Vec<Range<u32>>,
+    /// The secondaries that were offered it a second time.
+    asked_again: Peers,
     /// Those that a secondary has not, and whose copy has not begun.
     missing: Vec<(SocketAddr, Range<u32>)>,
 }
@@ -114,7 +121,13 @@ impl Taking {
         let sequence = flights.start(Flight {
             forward: cx.out.next_forward(),
             blocks: EVERYTHING,
-            cargo: Cargo::Share(Box::new(Taking { request, taken: Vec::new(), missing: Vec::new() })),
+            cargo: Cargo::Share(Box::new(Taking {
+                request,
+                offer: Listing::default(),
+                taken: Vec::new(),
+                asked_again: Peers::new(),
+                missing: Vec::new(),
+            })),
             awaits_store: true,
             waiting: Peers::new(),
             failed: None,
@@ -146,24 +159,31 @@ impl Taking {
                 .filter(|nth| extent.blocks >> nth & 1 == 1)
                 .map(move |nth| first + nth..first + nth + 1)
         });
-        taking.taken = merged(blocks.collect());
+        (taking.taken, taking.offer) = (merged(blocks.collect()), Listing::clone(&taken));
         let to = if taking.taken.is_empty() { Peers::new() } else { set.peers(cx.rules.me) };
         send_to(cx, set, flights, sequence, &taken, to);
     }
 
-    /// A secondary has taken these extents.
-    pub fn answered(&mut self, from: SocketAddr, has: &[Range<u32>]) {
-        let lacks = |block: &u32| {
-            !has.iter().any(|blocks| blocks.contains(block)) && !on(Mutant::ThawTrustsAllReplicas)
-        };
-        for block in self.taken.iter().cloned().flatten().filter(lacks) {
-            match self.missing.last_mut() {
-                Some((peer, run)) if (*peer, run.end) == (from, block) && block % PIECE_BLOCKS != 0 => {
-                    run.end += 1
-                }
-                _ => self.missing.push((from, block..block + 1)),
-            }
+    /// A secondary has answered the offer of this flight. If it lacks some, it is asked once more before it gets a copy: the
+    /// source's watermark may be on its way there, and the first checkpoint may have left some of the source in the journal.
+    pub fn answered(
+        cx: &mut Context,
+        set: &ReplicaSet,
+        sequence: u64,
+        flight: &mut Flight,
+        from: SocketAddr,
+        answer: &Frame,
+    ) {
+        let Cargo::Share(taking) = &mut flight.cargo else { unreachable!("the caller has looked") };
+        let (_, lacking) = split_held(&taking.taken, &taken(answer));
+        if !lacking.is_empty() && !taking.asked_again.contains(&from) {
+            taking.asked_again.push(from);
+            return cx.out.send(from, frame_of(set, sequence, flight.forward, &taking.offer));
         }
+        if !on(Mutant::ThawTrustsAllReplicas) {
+            taking.missing.extend(pieces(lacking, PIECE_BLOCKS).into_iter().map(|blocks| (from, blocks)));
+        }
+        flight.has_stored(from);
     }
 
     /// Starts the next copies. Returns the request, and ends its flight, once nothing is left to do.

@@ -222,7 +222,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (ConvertOverWrites, Quick, Coding, 119),
     (TrimUnequal, Quick, Coding, 4),
     (NameBaseBeforeCopy, Quick, Scenario(super::coding::snapshots_are_rebased), 1),
-    (ThawTrustsAllReplicas, Quick, Scenario(super::coding::line_is_thawed), 1),
+    (ThawTrustsAllReplicas, Quick, Scenario(super::coding::replica_lacks_the_source), 1),
     (RebasesOnlyTrickle, Quick, Scenario(super::coding::overdue_rebase_gets_a_share), 1),
     (FreeOldBaseEarly, Quick, Scenario(super::coding::snapshots_are_rebased), 1),
     (TrustAnyFragment, Quick, Coding, 3),

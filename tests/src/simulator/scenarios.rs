@@ -49,6 +49,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("lost-base-is-left", super::coding::lost_base_is_left),
     ("overdue-rebase-gets-a-share", super::coding::overdue_rebase_gets_a_share),
     ("line-is-thawed", super::coding::line_is_thawed),
+    ("replica-lacks-the-source", super::coding::replica_lacks_the_source),
     ("clones-are-recoded", super::coding::clones_are_recoded),
     ("trims-reach-a-new-master", super::coding::trims_reach_a_new_master),
     ("conversions-need-no-scan", super::coding::conversions_need_no_scan),

@@ -9,6 +9,8 @@ use shards::sim::CrashKind;
 use std::time::Duration;
 use wire::BLOCK_BYTES;
 use wire::coding::Encoding;
+use wire::mds_api::MdsRequest;
+use wire::property::ENCODING;
 
 /// So many seeds from 1 on have each fault twice.
 pub const LINE_SEEDS: u64 = 12;
@@ -60,7 +62,7 @@ pub fn line_is_thawed(seed: u64) -> Result<(), String> {
     let copied_before = disk.copied_blocks();
     disk.cluster.ask(set_encoding(None))?;
     match seed % 6 {
-        // A secondary misses the thaw of the head, so it has nothing to share when the next member follows.
+        // A secondary misses the thaw of the head, and catches up when the next member is due.
         1 => {
             let (worker, cluster) = (disk.await_step(("thaw", "table"))?, &mut disk.cluster);
             let head = cluster.newest_state().and_then(|state| queries::all_chunks(state).next());
@@ -83,6 +85,23 @@ pub fn line_is_thawed(seed: u64) -> Result<(), String> {
             }
         }
     }
+    disk.check_end()
+}
+
+/// A template with two replicas is thawed, and then its clone with three. The third has nothing to share.
+pub fn replica_lacks_the_source(seed: u64) -> Result<(), String> {
+    let mut disk = Disk::new(seed)?;
+    disk.write(0..EXTENTS, 1)?;
+    disk.cluster.set_up_encoding(0)?;
+    disk.cluster.coding_comes_to_rest()?;
+    disk.clone_and_write(1)?;
+    let (file, name, value) = (disk.file, "replicas".to_string(), "2".to_string());
+    disk.cluster.ask(MdsRequest::SetPolicy { file, name, value, recursive: false })?;
+    disk.cluster.set_property(file, ENCODING, "none")?;
+    disk.cluster.coding_comes_to_rest()?;
+    disk.cluster.run_for(Duration::from_secs(5))?;
+    disk.cluster.ask(set_encoding(None))?;
+    disk.await_step(("thaw", "share"))?;
     disk.check_end()
 }
 

@@ -30,7 +30,7 @@ type Contents = [u8; EXTENTS];
 
 pub(super) struct Disk {
     pub cluster: Cluster,
-    file: FileId,
+    pub file: FileId,
     contents: Contents,
     snapshots: Vec<(SnapshotInfo, Contents)>,
     clones: Vec<(FileId, Contents)>,
