@@ -56,7 +56,7 @@ const JOBS: &[Job] = &[
     Job(Tick, Phase::serves, Whole(Master::follow_schedules)),
     Job(Tick, Phase::serves, Whole(|m, cx| m.limits.tick(&m.sessions, cx))),
     Job(Tick, Phase::knows_files, Slice(12_000, |m, files_and_chunks, cx| m.space.sum(files_and_chunks, &m.registry, cx))),
-    Job(Tick, Phase::knows_files, Slice(512, |m, files_and_chunks, cx| m.space.review(files_and_chunks, &m.coding, &m.registry, cx))),
+    Job(Tick, Phase::knows_files, Slice(8192, |m, chunks, cx| m.space.review(chunks, &m.coding, &m.registry, cx))),
     Job(Tick, Phase::serves, Whole(|m, cx| m.space.store(cx))),
     Job(Tick, Phase::knows_files, Slice(256, |m, files, cx| m.usage.tick(files, &m.registry, cx))),
     Job(Tick, Phase::serves, Slice(2000, Master::evacuate)),

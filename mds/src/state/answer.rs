@@ -24,8 +24,8 @@ pub struct Changes {
     pub space: Vec<(FileId, u32)>,
     /// Files and directories that may have another path.
     pub moved: Vec<FileId>,
-    /// Files and directories whose `encoding` was set or removed.
-    pub encodings: Vec<FileId>,
+    /// Files and directories at and below which files may ask for other bases.
+    pub base_policies: Vec<FileId>,
 }
 
 /// An answer; maps still lack addresses, which only the master knows.

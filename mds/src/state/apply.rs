@@ -77,8 +77,11 @@ impl State {
         space.extend(resized_by(command).filter(has_grown).map(|file| (file, super::ALL_INDEXES)));
         let entry = |(parent, name)| self.namespace.entry(parent, name).ok().flatten();
         let moved = names_given_by(command).into_iter().flatten().filter_map(entry).collect();
-        let encodings = self.namespace.properties_mut().take_encoding_changes();
-        Outcome { reply, effects, changes: super::Changes { schedules, space, moved, encodings } }
+        let mut base_policies = self.namespace.properties_mut().take_latest_policy_changes();
+        if let Command::Client { op: Op::SetPolicy { file, .. }, .. } = command {
+            base_policies.push(*file);
+        }
+        Outcome { reply, effects, changes: super::Changes { schedules, space, moved, base_policies } }
     }
 
     pub(super) fn tables<'a>(&'a mut self, effects: &'a mut Vec<Effect>) -> Tables<'a> {

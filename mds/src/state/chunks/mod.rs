@@ -480,6 +480,11 @@ impl Chunks {
         for fork in self.ancestry.forks_of(chunk).collect::<Vec<ChunkId>>() {
             self.note_changed(fork);
         }
+        // The oldest chunk that stays on the base may now free it by a rebase.
+        let base = self.coded.base_link(chunk).map(|link| link.base);
+        if let Some(oldest) = base.and_then(|base| self.coded.users_of(base).find(|user| *user != chunk)) {
+            self.note_changed(oldest);
+        }
         self.counts.remove(chunk);
         self.end_ancestor(chunk);
         let ChunkRecord { replicas, .. } = self.records.remove(chunk)?;

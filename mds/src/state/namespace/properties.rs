@@ -47,8 +47,8 @@ pub struct Properties {
     quota_changes: Vec<FileId>,
     /// The files that have another value of [`OF_BASE_POLICIES`], or inherit from another directory, since the last tick.
     policy_changes: Vec<FileId>,
-    /// The files that have another encoding since the last [`Properties::take_encoding_changes`].
-    encoding_changes: Vec<FileId>,
+    /// The same since the last log entry.
+    latest_policy_changes: Vec<FileId>,
 }
 
 impl Properties {
@@ -118,7 +118,6 @@ impl Properties {
         }
         if OF_BASE_POLICIES.contains(&name) && self.own(file, name) != value {
             self.note_policy_change(file);
-            self.encoding_changes.extend((name == wire::property::ENCODING).then_some(file));
         }
         let key = (file, SmolStr::new(name));
         match value {
@@ -149,8 +148,8 @@ impl Properties {
         std::mem::take(&mut self.schedule_changes)
     }
 
-    pub(in crate::state) fn take_encoding_changes(&mut self) -> Vec<FileId> {
-        std::mem::take(&mut self.encoding_changes)
+    pub(in crate::state) fn take_latest_policy_changes(&mut self) -> Vec<FileId> {
+        std::mem::take(&mut self.latest_policy_changes)
     }
 
     pub(in crate::state) fn take_quota_changes(&mut self) -> Vec<FileId> {
@@ -158,6 +157,9 @@ impl Properties {
     }
 
     pub(super) fn note_policy_change(&mut self, file: FileId) {
+        if self.latest_policy_changes.len() < MAX_POLICY_CHANGES {
+            self.latest_policy_changes.push(file);
+        }
         if self.policy_changes.len() < MAX_POLICY_CHANGES {
             self.policy_changes.push(file);
         }

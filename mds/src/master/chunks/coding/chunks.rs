@@ -494,6 +494,14 @@ impl Converter {
             jobs.propose(chunk, CodingOp::Sealed { chunk, base, sealed: None }, cx);
             return Outlook::Again;
         }
+        // `encode --wait` can't tell whether a rebase is due, and no obstacle names the reason.
+        if shard.is_none()
+            && self.hurried.contains(&chunk)
+            && task.as_ref().is_some_and(|task| task.order == Order::Measure)
+            && !jobs.is_paused(chunk, cx.now())
+        {
+            self.failed(chunk, Order::Measure, "its primary is down", jobs, cx);
+        }
         let Some(shard) = shard.filter(|_| !jobs.is_paused(chunk, cx.now())) else {
             return self.later_unless_rebasing(chunk, state);
         };

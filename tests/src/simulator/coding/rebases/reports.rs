@@ -19,6 +19,11 @@ const QUIET: Duration = Duration::from_secs(15);
 impl Disk {
     fn coded(seed: u64) -> Result<Disk, String> {
         let mut disk = Disk::new(seed)?;
+        // A smaller file is not counted.
+        let (file, mode, len) = (disk.file, LeaseMode::Write, EXTENTS as u64 * EXTENT_BYTES);
+        disk.cluster.admin("open", |done| Call::Open { file, mode, done })?;
+        disk.cluster.admin("grow", |done| Call::Zero { file, offset: 0, len, keep_size: false, done })?;
+        disk.cluster.admin("close", |done| Call::Close { file, mode, done })?;
         disk.write(0..EXTENTS, 1)?;
         disk.cluster.set_up_encoding(HOUR_S)?;
         disk.cluster.ask(MdsRequest::Coding(CodingRequest::Encode { file: disk.file }.into()))?;

@@ -144,9 +144,9 @@ impl Converter {
         };
         match state.chunks().coded().base_link(chunk) {
             Some(link) if Order::of(chunk, link, state) != Order::Measure => Due::Now,
-            Some(link) if self.verdict(view, link, wish, cx) != Verdict::Keep => Due::Now,
-            Some(link) if cost::verdict(view, link, wish, false, state) != Verdict::Keep => Due::WhenOlder,
-            Some(_) => Due::Never,
+            Some(link) if cost::verdict(view, link, wish, false, state) == Verdict::Keep => Due::Never,
+            Some(link) if self.verdict(view, link, wish, cx) == Verdict::Keep => Due::WhenOlder,
+            Some(_) => Due::Now,
             None if !matches!(wish, Wish::Coded(_)) || is_small() || has_lost_blocks(chunk, state) => {
                 Due::Never
             }
