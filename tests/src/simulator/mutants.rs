@@ -3,6 +3,7 @@
 //! The faults of a seed outlast changes of the product, but their timing does not. So the recorded seed is only where the
 //! search begins.
 
+use super::background::scenarios as jobs;
 use super::late_writes::*;
 use super::stale_copies::*;
 use super::{Options, disasters, hosts, lane_races, locks, mds_disks, near, run_caught, scenarios};
@@ -222,6 +223,11 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (ConvertOverWrites, Quick, Coding, 119),
     (TrimUnequal, Quick, Coding, 4),
     (NameBaseBeforeCopy, Quick, Scenario(super::coding::snapshots_are_rebased), 1),
+    (BalanceByMeanSize, Quick, Scenario(jobs::thin_disks_come_to_rest), 1),
+    (RecodeByThaw, Quick, Scenario(jobs::encoding_changes_beside_a_guest), 1),
+    (ThawSharesNothing, Quick, Scenario(jobs::snapshots_are_thawed), 1),
+    (JobsReserveNothing, Quick, Scenario(jobs::thaws_do_not_fit), 1),
+    (RebaseLacksReserve, Quick, Scenario(jobs::overlays_fill_the_cluster), 1),
     (ThawTrustsAllReplicas, Quick, Scenario(super::coding::line_is_thawed), 1),
     (RebasesOnlyTrickle, Quick, Scenario(super::coding::overdue_rebase_gets_a_share), 1),
     (FreeOldBaseEarly, Quick, Scenario(super::coding::snapshots_are_rebased), 1),

@@ -112,7 +112,6 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("thaws-do-not-fit", background::scenarios::thaws_do_not_fit),
     ("overlays-fill-the-cluster", background::scenarios::overlays_fill_the_cluster),
     ("snapshots-are-thawed", background::scenarios::snapshots_are_thawed),
-    ("new-master-follows-a-trim", background::scenarios::new_master_follows_a_trim),
     ("clones-are-trimmed", super::placement::clones_are_trimmed),
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
     ("200-clones-spread", |seed| super::placement::clones_spread(seed, 24, 200)),

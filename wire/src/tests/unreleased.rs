@@ -56,7 +56,8 @@ fn conversions() -> Vec<Sample> {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    [log_hashes(), conversions(), drains(), reminders(), tokens(), undoing(), super::mirrors::guard_samples()].concat()
+    [log_hashes(), conversions(), drains(), reminders(), tokens(), undoing(), super::mirrors::guard_samples()]
+        .concat()
 }
 
 filled_structs! {

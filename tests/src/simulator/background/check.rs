@@ -198,6 +198,12 @@ impl Cluster {
         outcome: Result<Report, String>,
     ) -> Result<Report, String> {
         let outcome = outcome.and_then(|report| {
+            // The comparison of the replicas has stopped the rebalancer.
+            let is_stopped =
+                |state: &State| state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) == 0;
+            if !self.jobs.is_skipped && self.newest_state().is_some_and(is_stopped) {
+                self.configure(config::BALANCE_MARGIN_PERCENT, 5)?;
+            }
             self.last_job_check()?;
             Ok(Report { copied_bytes: self.jobs.copied, needed_bytes: self.jobs.needed, ..report })
         });

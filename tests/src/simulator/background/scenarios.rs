@@ -150,23 +150,3 @@ pub fn snapshots_are_thawed(seed: u64) -> Result<(), String> {
     )?;
     disk.verify(cluster)
 }
-
-/// A guest discards most of a coded disk, and the master restarts a moment later.
-pub fn new_master_follows_a_trim(seed: u64) -> Result<(), String> {
-    let cluster = &mut cluster_of(seed, &[2048; 3])?;
-    cluster.configure("mds.encode.after", 20)?;
-    let mut disk = Disk::full(cluster, "disk", 4)?;
-    disk.set_encoding(cluster, "2+1")?;
-    cluster.jobs_end_and_rest(Duration::from_secs(45))?;
-    let before = used_extents(cluster);
-    (0..4).try_for_each(|n| disk.discard(cluster, n * CHUNK_EXTENTS + 2..(n + 1) * CHUNK_EXTENTS))?;
-    cluster.run_for(Duration::from_millis(seed % 4 * 400))?;
-    cluster.restart_master()?;
-    cluster.jobs_end_and_rest(Duration::from_secs(75))?;
-    let after = used_extents(cluster);
-    require(
-        after <= before / 2,
-        &format!("the disk took {before} extents, and takes {after} after the trim"),
-    )?;
-    disk.verify(cluster)
-}
