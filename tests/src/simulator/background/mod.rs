@@ -32,8 +32,8 @@ use wire::mds_api::MdsRequest;
 const GUEST_PAUSE: Duration = Duration::from_millis(25);
 /// While no job runs, the guest writes after one of so many pauses.
 const IDLE_PAUSES: u64 = 80;
-/// The guest goes on for so long after the last change, in which a lost server is declared offline.
-const AFTERMATH: Duration = Duration::from_secs(8);
+/// The guest goes on for so long after the last change, and twice as long until a lost server is declared offline.
+const AFTERMATH: Duration = Duration::from_secs(4);
 
 struct Run<'a> {
     cluster: &'a mut Cluster,
@@ -149,7 +149,7 @@ pub(super) fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Res
     let rng = cluster.world.rng().fork();
     let mut run = Run { cluster, disks: Vec::new(), rng, report: Report::default() };
     run.create_disks(&start)?;
-    run.cluster.jobs_end_and_rest(REST)?;
+    run.cluster.jobs_end_and_rest(REST / 2)?;
 
     let began = run.cluster.world.now();
     for (_, fault) in plan.chosen(options) {
@@ -158,7 +158,8 @@ pub(super) fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Res
         *run.report.faults.entry(change.name()).or_default() += 1;
         run.change(change)?;
     }
-    run.work_until(run.cluster.world.now().after(AFTERMATH))?;
+    let aftermath = if run.cluster.lost.is_empty() { AFTERMATH } else { 2 * AFTERMATH };
+    run.work_until(run.cluster.world.now().after(aftermath))?;
     run.cluster.jobs_end_and_rest(start.rest)?;
     run.drains_have_ended()?;
 
