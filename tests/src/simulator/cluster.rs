@@ -579,7 +579,7 @@ impl Cluster {
                 }
             }
         }
-        self.watch_background();
+        self.watch_background()?;
         self.consistency.check_when_due(&self.world, &self.mds)?;
         self.watch.look_at_world(&self.world)
     }

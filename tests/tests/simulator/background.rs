@@ -1,6 +1,6 @@
 //! The master's jobs after changes to a cluster. `simulator --background` runs more seeds.
 
-use pstorage_tests::simulator::{Options, all_cores, campaign};
+use pstorage_tests::simulator::{Options, all_cores, campaign, mutants, scenarios};
 
 const SEEDS: u64 = 40;
 
@@ -16,5 +16,20 @@ fn background_seeds_hold() {
     assert!(totals.sum.filled.full_copies > SEEDS, "replicas move: {totals}");
     for what in ["seals", "rebases", "thaws", "rebuilds"] {
         assert!(totals.sum.coding.get(what).is_some_and(|count| *count > 0), "no {what}: {totals}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "a release build has no mutants")]
+fn each_check_of_the_jobs_can_fail() {
+    for (mutant, name, expected) in [
+        ("balance-by-mean-size", "thin-disks-come-to-rest", "do not come to rest"),
+        ("recode-by-thaw", "encoding-changes-beside-a-guest", "copy more than is needed"),
+        ("thaw-shares-nothing", "snapshots-are-thawed", "take more space than is needed"),
+        ("jobs-reserve-nothing", "thaws-do-not-fit", "because jobs had filled"),
+    ] {
+        let (_, scenario) = scenarios::ALL.iter().find(|(of, _)| *of == name).expect(name);
+        let why = scenarios::run(*scenario, 1, Some(mutants::named(mutant).unwrap())).expect_err(mutant);
+        assert!(why.contains(expected), "{mutant}: {why}");
     }
 }

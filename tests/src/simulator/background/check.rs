@@ -230,9 +230,6 @@ impl Cluster {
     }
 
     pub(super) fn jobs_end_and_rest(&mut self, shortest: Duration) -> Result<(), String> {
-        if std::env::var_os("FIGURES").is_some() {
-            eprintln!("FIG begins at {} events", self.world.events());
-        } // TEMP
         let outcome = self.come_to_rest(shortest).and_then(|()| self.check_costs());
         outcome.inspect_err(|_| self.jobs.skip())
     }
@@ -287,7 +284,7 @@ impl Cluster {
             kib(needs.space_bytes())
         );
         let faults = [
-            self.jobs.refusal.as_ref().and_then(|refusal| self.blame_for(refusal)),
+            self.jobs.refusal.as_ref().and_then(|refusal| self.blame_for(refusal, true)),
             (*peak > before + needs.space_bytes()).then(|| "the jobs take more space than is needed".into()),
             (copied > STOPS * needs.copy_bytes()).then(|| "the jobs copy more than is needed".into()),
         ];
@@ -295,9 +292,6 @@ impl Cluster {
         if !faults.is_empty() {
             return Err(format!("{}: {figures}", faults.join(", and ")));
         }
-        if std::env::var_os("FIGURES").is_some() {
-            eprintln!("FIG {figures}; events {}", self.world.events());
-        } // TEMP
         self.world.note(|_| format!("the jobs rest: {figures}"));
         let (used, jobs) = (self.used_bytes(), &mut self.jobs);
         jobs.needed += jobs.needs.copy_bytes();
@@ -309,13 +303,14 @@ impl Cluster {
 
     /// A server counts with what it held before, or with what jobs have left there for good, as far as they may fill it.
     /// The jobs are to blame unless the guests' own writes fill one of the servers from there.
-    fn blame_for(&self, refusal: &Refusal) -> Option<String> {
+    fn blame_for(&self, refusal: &Refusal, is_at_rest: bool) -> Option<String> {
         let is_full_anyway = |server: &FullServer| {
             let of = |used: &BTreeMap<HostId, u64>| -> u64 {
                 self.cs[server.n].hosts.iter().filter_map(|host| used.get(host)).sum()
             };
             let freed = self.jobs.needs.freed - refusal.freed_bytes;
-            let for_good = if refusal.is_overtaken { u64::MAX } else { of(&self.jobs.used) + freed };
+            let for_good =
+                if refusal.is_overtaken || !is_at_rest { u64::MAX } else { of(&self.jobs.used) + freed };
             let settled = of(&self.jobs.used_before).max(for_good.min(server.job_limit_bytes));
             settled + server.written_bytes >= server.limit_bytes
         };
@@ -346,10 +341,12 @@ impl Cluster {
         full.collect()
     }
 
-    pub(in crate::simulator) fn watch_background(&mut self) {
-        if !self.jobs.is_skipped {
-            self.look_at_jobs(false);
+    pub(in crate::simulator) fn watch_background(&mut self) -> Result<(), String> {
+        if self.jobs.is_skipped {
+            return Ok(());
         }
+        self.look_at_jobs(false);
+        self.jobs.refusal.as_ref().and_then(|refusal| self.blame_for(refusal, false)).map_or(Ok(()), Err)
     }
 
     fn look_at_jobs(&mut self, is_exact: bool) {

@@ -9,6 +9,9 @@ use std::time::Duration;
 /// Longer than the master leaves a server alone whose chunks could not move.
 const LONG_REST: Duration = Duration::from_secs(70);
 
+/// In extents. A store keeps a 64th in reserve, which must hold a write that only other replicas have taken, and a header.
+const SMALLEST_SERVER: u64 = 128;
+
 /// Disks are numbered modulo their count.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Change {
@@ -93,7 +96,7 @@ impl Start {
                 encoding: if is_coded { encoding(rng, count) } else { "none" },
             }
         };
-        let disks: Vec<DiskShape> = (0..rng.between(3, 6)).map(|_| disk(rng)).collect();
+        let disks: Vec<DiskShape> = (0..rng.between(4, 8)).map(|_| disk(rng)).collect();
         let extents =
             |disk: &DiskShape| disk.chunks.iter().sum::<usize>() as u64 + disk.snapshots + disk.clones;
         let replicated: u64 = 3 * disks.iter().map(extents).sum::<u64>();
@@ -102,8 +105,7 @@ impl Start {
         let weights: Vec<u64> = (0..count).map(|_| *rng.pick(weights)).collect();
         let share = |weight: &u64| replicated * 100 / percent_full * weight / weights.iter().sum::<u64>();
         Start {
-            // A smaller store has no reserve for overwrites.
-            servers: weights.iter().map(|weight| share(weight).max(64)).collect(),
+            servers: weights.iter().map(|weight| share(weight).max(SMALLEST_SERVER)).collect(),
             disks,
             max_forks: *rng.pick(&[2, 16]),
             rest: if rng.one_in(8) { LONG_REST } else { REST },
