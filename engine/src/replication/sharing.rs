@@ -62,7 +62,7 @@ pub(super) fn send(
 ) {
     if let Ok(Done::Extents(listing)) = &listed {
         let (chunk, sources) = (set.chunk.0, &listing.related_clones);
-        tracing::debug!(chunk, ?sources, extents = marked(listing), "offering extents");
+        tracing::debug!(chunk, ?sources, extents = count_marked(listing), "offering extents");
     }
     let listing = match listed {
         Ok(Done::Extents(listing)) if listing.shares_any() && !cx.verify.is_damaged(set.chunk) => listing,
@@ -74,7 +74,7 @@ pub(super) fn send(
     send_to(cx, set, flights, sequence, &listing, to);
 }
 
-fn marked(listing: &Listing) -> usize {
+fn count_marked(listing: &Listing) -> usize {
     listing.extents.iter().filter(|extent| extent.same_as != 0).count()
 }
 
@@ -239,7 +239,7 @@ pub(super) fn on_offer(cx: &mut Context, conn: ConnId, head: Head, meta: &DataMe
 pub(super) fn answer(cx: &mut Context, conn: ConnId, head: Head, result: Result<Done, StoreError>) {
     let meta = match result {
         Ok(Done::Extents(taken)) => {
-            tracing::debug!(chunk = head.chunk.0, extents = marked(&taken), "took extents");
+            tracing::debug!(chunk = head.chunk.0, extents = count_marked(&taken), "took extents");
             DataMeta { crcs: taken.encode(), ..DataMeta::default() }
         }
         Ok(other) => unreachable!("an offer ends with {other:?}"),

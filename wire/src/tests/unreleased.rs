@@ -48,8 +48,11 @@ fn conversions() -> Vec<Sample> {
     let order = SealOrder { compression, must_beat_replicas, uses_reserve: true, ..plain };
     let thaw = Conversion::ThawShared(Box::new(SharedThaw { placed: filler.fill(), source: filler.fill() }));
     let command = CodingCommand::Convert { job: 1, set: filler.fill(), conversion: thaw.clone() };
+    let seal = Conversion::SealAsOrdered(Box::new(order));
+    let sealing = CodingCommand::Convert { job: 1, set: filler.fill(), conversion: seal.clone() };
     vec![
-        sample("Conversion::SealAsOrdered", Conversion::SealAsOrdered(Box::new(order))),
+        sample("Conversion::SealAsOrdered", seal),
+        sample("CsCommand::Coding with an ordered seal", CsCommand::Coding(Box::new(sealing))),
         sample("Conversion::ThawShared", thaw),
         sample("CsCommand::Coding with a shared thaw", CsCommand::Coding(Box::new(command))),
     ]

@@ -32,8 +32,8 @@ use wire::mds_api::MdsRequest;
 const GUEST_PAUSE: Duration = Duration::from_millis(25);
 /// While no job runs, the guest writes after one of so many pauses.
 const IDLE_PAUSES: u64 = 80;
-/// The guest goes on for so long after the last change, in which a lost server is declared offline.
-const AFTERMATH: Duration = Duration::from_secs(8);
+/// The guest goes on for so long after the last change, and twice as long until a lost server is declared offline.
+const AFTERMATH: Duration = Duration::from_secs(4);
 
 struct Run<'a> {
     cluster: &'a mut Cluster,
@@ -45,9 +45,13 @@ struct Run<'a> {
 impl Run<'_> {
     fn write(&mut self, disk: usize, first: usize, extents: usize) -> Result<(), String> {
         let byte = self.rng.between(1, 255) as u8;
-        match self.disks[disk].try_write(self.cluster, first..first + extents, byte)? {
-            true => self.report.done_ops += 1,
-            false => self.report.failed_ops += 1,
+        // No write is larger than the reserve of a store, as with real disks.
+        for nth in first..first + extents {
+            if !self.disks[disk].try_write(self.cluster, nth..nth + 1, byte)? {
+                self.report.failed_ops += 1;
+                break;
+            }
+            self.report.done_ops += 1;
         }
         Ok(())
     }
@@ -149,7 +153,7 @@ pub(super) fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Res
     let rng = cluster.world.rng().fork();
     let mut run = Run { cluster, disks: Vec::new(), rng, report: Report::default() };
     run.create_disks(&start)?;
-    run.cluster.jobs_end_and_rest(REST)?;
+    run.cluster.jobs_end_and_rest(REST / 2)?;
 
     let began = run.cluster.world.now();
     for (_, fault) in plan.chosen(options) {
@@ -158,7 +162,8 @@ pub(super) fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Res
         *run.report.faults.entry(change.name()).or_default() += 1;
         run.change(change)?;
     }
-    run.work_until(run.cluster.world.now().after(AFTERMATH))?;
+    let aftermath = if run.cluster.lost.is_empty() { AFTERMATH } else { 2 * AFTERMATH };
+    run.work_until(run.cluster.world.now().after(aftermath))?;
     run.cluster.jobs_end_and_rest(start.rest)?;
     run.drains_have_ended()?;
 
