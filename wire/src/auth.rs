@@ -276,7 +276,7 @@ pub struct Member {
 /// Why a peer's proof is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotBelieved {
-    #[error("this node is not authenticated in the cluster, which has a password")]
+    #[error("this node is not authenticated in the cluster, which is not open")]
     WeAreStrangers,
     #[error("the peer is not authenticated in the cluster")]
     Stranger,

@@ -28,7 +28,7 @@ macro_rules! codes {
 
 codes! {
     NoMaster "NO_MASTER" Error
-        "start a majority of the metadata servers, and check their addresses in this host's bs.list; if a majority is lost for good, see recover-mds";
+        "start a majority of the metadata servers, and check their addresses in this host's bs.list; if a majority is lost for good, see recover-mds, or restore-metadata if all are";
     AccessDenied "ACCESS_DENIED" Error
         "ask on a host with the role admin, mds or cs whose key is valid; this says nothing about the cluster itself";
     HealthUnknown "HEALTH_UNKNOWN" Warning

@@ -379,10 +379,13 @@ impl Rules<'_> {
     fn new_data(&mut self) {
         let (stat, facts) = (self.stat, self.facts);
         if stat.fs.total_bytes > 0 && stat.fs.available_bytes == 0 {
-            self.raise(
-                Code::NoSpace,
-                "no space is allocatable: new data gets too few replicas, or is refused",
-            );
+            let drained = stat.cs.iter().find(|cs| cs.draining && cs.status == CsStatus::Active);
+            let undo = drained.map_or(String::new(), |CsInfo { cs, .. }| {
+                format!(". CS#{cs} is being removed: 'pstorage rm-cs --cancel {cs}' gives its space back")
+            });
+            let cause =
+                format!("no space is allocatable: new data gets too few replicas, or is refused{undo}");
+            self.raise(Code::NoSpace, &cause);
         }
         if let Some(loss) = crate::headroom::unfit_loss(stat, facts) {
             self.raise(Code::NoRoomForRebuild, &loss.to_string());

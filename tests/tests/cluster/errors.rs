@@ -117,7 +117,7 @@ fn cluster_names_addresses_and_taken_directories_are_refused() {
     }
     // A second cluster of the same name would overwrite the key of the first.
     b.admin(&[&second[..], &["-r", &b.dir.path("new")]].concat())
-        .refused(&["already belongs to a cluster 'bare'"]);
+        .refused(&["already belongs to a cluster 'bare'", "restore-metadata"]);
     assert_eq!(fs::read(format!("{etc}/clusters/bare/auth_digest.key")).unwrap(), key);
     run("pstorage", &["local", "up", &full]).refused(&["holds 'precious'"]);
     run("pstorage", &["local", "up", &mds]).refused(&["already belongs to mds 1 of cluster 'bare'"]);

@@ -240,7 +240,11 @@ impl fmt::Display for NoMaster {
         write!(f, "no metadata server of cluster '{cluster}' answers as master. Tried {tried}. ")?;
         match self.tried.iter().rev().find_map(|(_, error)| error.permanent_status()) {
             Some(Status::WrongPassword | Status::TakenOut) => {
-                write!(f, "Run 'pstorage -c {cluster} auth-node' and enter the cluster's password.")
+                write!(
+                    f,
+                    "Run 'pstorage -c {cluster} auth-node' and enter the cluster's password, or give it the \
+                     --token-file of a token from 'make-token'."
+                )
             }
             Some(Status::WrongCluster) => {
                 write!(f, "Specify the right cluster with -c, or correct bs.list of '{cluster}'.")

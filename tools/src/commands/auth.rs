@@ -357,7 +357,8 @@ fn find_master<T>(
                 Err(Refused::Open) => return Ok(None),
                 Err(Refused::WrongPassword(_)) => {
                     return Err(format!(
-                        "wrong password: {addr} of cluster '{cluster}' does not accept it. Nothing was stored; try again"
+                        "wrong password: {addr} of cluster '{cluster}' does not accept it. Nothing was stored; try again. \
+                         If nobody has chosen a password, use a token from 'make-token'"
                     ));
                 }
                 Err(Refused::For(why)) => return Err(format!("{addr}: {why}. Nothing was stored")),

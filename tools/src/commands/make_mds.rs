@@ -130,7 +130,8 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
     if let Some(path) = [key].into_iter().chain(servers).find(|path| path.exists()) {
         return Err(format!(
             "this host already belongs to a cluster '{cluster}' ({} exists). To add a metadata server to it, use \
-             add-mds; for a new cluster choose another name, or, if the old one is gone, remove {} and the \
+             add-mds. If its metadata servers are lost, restore-metadata brings all files back from the chunk servers. \
+             For a new cluster choose another name, or, if you need none of the old data, remove {} and the \
              directories of its servers",
             path.display(),
             context.cluster_dir()?.display()

@@ -405,3 +405,10 @@ fn a_failing_ssd_is_replaced_once_and_its_sound_disks_stay() {
         "'pstorage replace-ssd 2 DEVICE' on host2, 'pstorage replace-disk 4 DEVICE' on host4"
     );
 }
+
+#[test]
+fn a_full_cluster_is_told_of_the_removal_that_holds_back_space() {
+    let health = after(|s, _| (s.fs.available_bytes, s.cs[3].draining) = (0, true));
+    let full = health.conditions.iter().find(|found| found.code == "NO_SPACE").unwrap();
+    assert!(full.cause.contains("'pstorage rm-cs --cancel 4'"), "{}", full.cause);
+}

@@ -51,7 +51,17 @@ impl Events {
         if began {
             cx.log_event("MDS", Severity::Info, format!("Replication started, {queued} chunks are queued"));
         } else if ended {
-            cx.log_event("MDS", Severity::Info, "Replication completed".into());
+            let (severity, message) = match repair.work.unplaceable().len() as usize {
+                0 => (Severity::Info, "Replication completed".into()),
+                left => {
+                    let left = shards::plural(left, "chunk");
+                    (
+                        Severity::Warn,
+                        format!("Replication has stopped: no server can take a replica of {left}"),
+                    )
+                }
+            };
+            cx.log_event("MDS", severity, message);
         }
     }
 }
