@@ -291,8 +291,9 @@ fn an_image_is_a_volume_once_qemu_has_locked_it() {
     // Others may grow the image, and QEMU itself may shrink it.
     site.must(&volume, "truncate -s +2M mnt$V");
     writeln!(input, "truncate 3M\nlength").unwrap();
-    assert!(output.any(|line| line.unwrap().contains("3 MiB")));
+    // qemu-io takes a second line from its buffer only when its input is readable again.
     drop(input);
+    assert!(output.any(|line| line.unwrap().contains("3 MiB")));
     assert!(guest.0.wait().unwrap().success());
     site.destroy_and_undo(&volume, &WAYS[0]);
 
