@@ -112,11 +112,17 @@ impl Complaints<'_> {
                 self.progress.unreached(report.chunk, &[primary], servers);
             }
         }
+        if changes.is_empty() && reason == Reason::Full {
+            chunks.iter().for_each(|report| self.repair.member_lacks_space(report.chunk));
+        }
         // A suspect that must stay is reported again and again: marked each time, it would never get repairs again.
         for &cs in suspects.iter().filter(|_| !changes.is_empty()) {
             let is_learner = |report: &&ChunkReport| {
                 cx.state.chunk(report.chunk).is_some_and(|view| view.role_of(cs) == Some(Role::Learner))
             };
+            for report in chunks.iter().filter(|report| reason == Reason::Full && is_learner(report)) {
+                self.repair.lacks_space(report.chunk, cs, now);
+            }
             // Counted once for all chunks that fail together.
             if self.registry.exclusions.suspect(cs, now)
                 && let Some(report) = chunks.iter().find(is_learner)

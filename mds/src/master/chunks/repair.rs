@@ -2,7 +2,7 @@
 //! from the state.
 //!
 //! Chunks are looked at when something about them changed (their set, one of their servers), and by a slow scan of all
-//! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
+//! chunks, which finds what no event reported. A new master begins with those whose sets are unusual. A change of a server may concern millions of chunks: these are read a
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::chunks::placement`] where; this
 //! module decides when, keeps that in the [`WorkTable`], and asks the [`Scheduler`] for slots. Data that is
 //! in no danger moves when the [`rebalancer`] says so, and [`primary_roles`] brings primaries to the hosts of their writers.
@@ -11,7 +11,7 @@
 //! Invariants:
 //! - of the chunks that a shard leads, one that a request waits for is copied first ([`priority_chunks`]), then that with
 //!   the fewest in-sync replicas, and those in no danger last;
-//! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
+//! - copies in progress, from a shard and to a server, count in the scheduler, unless damage or a full replica holds them up;
 //! - no chunk waits for a copy of a lower priority, neither for its slot nor as a related clone;
 //! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
 //! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
@@ -20,6 +20,7 @@ mod balance;
 mod convergence;
 mod families;
 mod family_scan;
+mod full_targets;
 mod heat;
 mod incomplete;
 mod levels;
@@ -52,11 +53,13 @@ use crate::state::{
     ChunkView, Liveness, RepairStep, SetAction, SetChange, SetOutcome, State, chunks_behind, queries,
 };
 use families::{Busy, QueuePositions};
+use full_targets::FullTargets;
 use moves::{Launcher, Orders};
 use primary_roles::PrimaryRoles;
 use priority_chunks::PriorityChunks;
 use progress::Progress;
 use rebalancer::Rebalancer;
+use roaring::RoaringTreemap;
 use round::Round;
 use senders::Senders;
 use shards::{ConnId, Timestamp};
@@ -129,6 +132,8 @@ pub struct Repair {
     out_of_space: BTreeSet<ChunkId>,
     /// Changed servers, and how far their chunks have been read.
     news: VecDeque<(CsId, Round)>,
+    /// The chunks with unusual sets that an earlier master has left, and that are not read yet. `None` until the first step.
+    inherited: Option<Vec<RoaringTreemap>>,
     /// The last shard that was considered for copies: the next step begins after it.
     last_source: Option<Source>,
     progress: Progress,
@@ -137,6 +142,7 @@ pub struct Repair {
     priority_chunks: PriorityChunks,
     senders: Senders,
     space: FreeSpace,
+    full_targets: FullTargets,
     queue_positions: QueuePositions,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
@@ -217,6 +223,18 @@ impl Repair {
     pub fn could_not_fill(&mut self, primary: CsId, cs: CsId, now: Timestamp) {
         let (times, last) = self.unfilled.entry((primary, cs)).or_insert((0, now));
         (*times, *last) = (times.saturating_add(1), now);
+    }
+
+    /// A learner has no space for its copy.
+    pub fn lacks_space(&mut self, chunk: ChunkId, learner: CsId, now: Timestamp) {
+        self.full_targets.note(chunk, learner, now);
+    }
+
+    /// A replica that the set needs has no space for a write that the others hold. Until it has, no learner is filled.
+    pub fn member_lacks_space(&mut self, chunk: ChunkId) {
+        if self.work.fill(chunk).is_some() {
+            self.work.set_held_up(chunk, true);
+        }
     }
 
     /// If the primary has failed too often in a row to fill this replica: how often, and how long ago the last time.
@@ -395,7 +413,13 @@ impl Repair {
         }
         self.priority_chunks.expire(world.now);
         self.work.release_reported(world.now);
-        budget.spend(|budget| self.read_pending_changes(world, budget));
+        for cs in self.full_targets.take_relieved(world.servers, world.now) {
+            self.look_at_server(cs, world.state);
+        }
+        budget.spend(|budget| {
+            self.read_pending_changes(world, budget);
+            self.read_inherited(world, budget);
+        });
         budget.spend(|budget| self.scan(world, budget));
         self.try_unplaceable(world);
         self.review_fills(world);
@@ -654,7 +678,9 @@ impl Repair {
                             }
                             continue;
                         }
-                        let has_room = |claim| space::admits(&world.servers[&target], claim, &self.work);
+                        let bytes = || space::copy_bytes(chunk, source.0, Some(target), world);
+                        let has_room =
+                            |claim| space::admits(&world.servers[&target], claim, bytes, &self.work);
                         let is_ahead = |related_clone: &ChunkId| ahead.contains(related_clone);
                         if scheduler.may_receive(target, priority)
                             && claim.is_none_or(has_room)
@@ -731,6 +757,25 @@ impl Repair {
                 self.news.push_back((cs, round));
             }
         }
+    }
+
+    /// Queues the next chunks that were left unfinished before this mastership. The scan may take hours to reach them.
+    fn read_inherited(&mut self, world: &World<'_>, budget: &mut usize) {
+        let chunks = world.state.chunks();
+        let mut inherited = self.inherited.take().unwrap_or_else(|| chunks.unusual_sets().cloned().collect());
+        for unread in &mut inherited {
+            while *budget > 0
+                && let Some(chunk) = unread.min().map(ChunkId)
+            {
+                unread.remove(chunk.0);
+                *budget = budget.saturating_sub(chunks.weight_of(chunk));
+                let view = world.state.chunk(chunk).filter(|_| !self.work.is_queued(chunk));
+                if let Some(view) = view.filter(|view| world.wants(view)) {
+                    self.look(&view, world);
+                }
+            }
+        }
+        self.inherited = Some(inherited);
     }
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.
@@ -815,8 +860,12 @@ impl Repair {
             };
         }
         let failures = |cs| self.failures(&view, cs, world.now);
-        let is_unfillable =
-            |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER) || !world.is_reachable(&view, cs);
+        let is_full = |cs| self.full_targets.has_refused(chunk, cs);
+        let is_unfillable = |cs| {
+            failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER)
+                || !world.is_reachable(&view, cs)
+                || is_full(cs)
+        };
         if let Some(action) =
             world.needless_learner(&view, is_unfillable).or_else(|| world.slow_member(&view))
         {
@@ -839,6 +888,7 @@ impl Repair {
         let is_ready = |cs: CsId| world.can_be_filled(&view, cs, is_unfillable);
         let one_is_ready = view.with_role(Role::Stale).any(is_ready);
         let live = |cs| match world.fitness(cs).for_repair() {
+            _ if is_stale(cs) && is_full(cs) => Liveness::Offline,
             Liveness::Active if one_is_ready && is_stale(cs) && !is_ready(cs) => Liveness::Inactive,
             live => live,
         };

@@ -200,6 +200,12 @@ impl Chunks {
         self.index.of_server(cs).into_iter().flat_map(move |ids| chunks_behind(ids, after))
     }
 
+    /// The chunks that may need repair, whatever their policies: first those with a replica that is not in sync, then those
+    /// that have another number of replicas than most, the fewest first.
+    pub fn unusual_sets(&self) -> impl Iterator<Item = &RoaringTreemap> {
+        self.index.unusual_sets()
+    }
+
     /// Whether a server has a replica of the chunk, of any role.
     pub fn is_on(&self, cs: CsId, chunk: ChunkId) -> bool {
         self.index.of_server(cs).is_some_and(|chunks| chunks.contains(chunk.0))
@@ -479,6 +485,11 @@ impl Chunks {
         // The forks of a template's chunk share less from now on.
         for fork in self.ancestry.forks_of(chunk).collect::<Vec<ChunkId>>() {
             self.note_changed(fork);
+        }
+        // The oldest chunk that stays on the base may now free it by a rebase.
+        let base = self.coded.base_link(chunk).map(|link| link.base);
+        if let Some(oldest) = base.and_then(|base| self.coded.users_of(base).find(|user| *user != chunk)) {
+            self.note_changed(oldest);
         }
         self.counts.remove(chunk);
         self.end_ancestor(chunk);
