@@ -216,6 +216,8 @@ fn each_way_to_destroy_a_volume_is_undone() {
     }
     let origins = [
         "p volume create $D/template 2M && p clone $D/template $V",
+        "truncate -s 2M mnt$D/template && p clone $D/template $V",
+        "truncate -s 2M mnt$V && p volume info $V | grep -q '^Protected: *no' && p volume resize $V 2M",
         "head -c 2M /dev/urandom >image && p volume import image $V",
         "p volume create $D/a 2M && p snapshot create $D/a s && p snapshot send $D/a s | p snapshot receive $V && \
          p snapshot delete -y $V s",

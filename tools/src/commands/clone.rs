@@ -2,7 +2,7 @@
 
 use super::volume::with_advice_on_parents;
 use crate::{Context, Outcome};
-use admin::operations::{clones, create_parents, snapshots, split};
+use admin::operations::{clones, create_parents, snapshots, split, volumes};
 use wire::mds_api::FileKind;
 
 pub fn clone(context: &Context, from: &str, to: &str, key: Option<&str>, parents: bool) -> Outcome {
@@ -28,6 +28,7 @@ pub fn clone(context: &Context, from: &str, to: &str, key: Option<&str>, parents
     let create = || clones::create(&mut link, original.file, to);
     let attr = client::absent_writer::retry(create, admin::Error::status, super::snapshot::tell_of_wait)
         .map_err(|why| format!("{to} from {from}: {why}"))?;
+    volumes::protect(&mut link, attr.file, to, attr.size_bytes)?;
     let made = serde_json::json!({ "path": to, "size": attr.size_bytes });
     context.tell(made, &format!("{to} is a clone of {from}."))
 }

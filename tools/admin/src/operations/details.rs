@@ -2,7 +2,7 @@
 
 use super::listing::{self, Volume};
 use super::snapshots::{self, Snapshot};
-use super::{resolve, resolve_file};
+use super::{resolve, resolve_file, volumes};
 use crate::mds_link::MdsLink;
 use crate::{Result, properties};
 use serde::Serialize;
@@ -21,6 +21,8 @@ pub struct Details {
     pub tier: u8,
     pub chunk_bytes: u32,
     pub modified_ms: u64,
+    /// False if it only looks like a volume, so that `rm` treats it as any file.
+    pub protected: bool,
     /// Those of `set-attr` that bear on it: its own, then those of the directories above it from the nearest on.
     pub attributes: Vec<Attribute>,
     pub chunks: ChunkCounts,
@@ -85,6 +87,7 @@ pub fn of(link: &mut MdsLink, path: &str) -> Result<Details> {
         tier: policy.tier,
         chunk_bytes: attr.chunk_bytes,
         modified_ms: u64::try_from(attr.mtime_ns / 1_000_000).unwrap_or(0),
+        protected: volumes::is_declared(link, attr.file)?,
         attributes,
         chunks,
         coding: Some(coding).filter(|space| !space.is_empty()),

@@ -83,6 +83,19 @@ pub(super) fn declare(mds: &mut impl Metadata, file: FileId) -> Result<()> {
     }
 }
 
+/// Declares a file that lists show as a volume, so that the cluster also protects it as one.
+pub fn protect(mds: &mut impl Metadata, file: FileId, path: &str, size_bytes: u64) -> Result<()> {
+    if is_volume(split(path)?.1, size_bytes, |_| false) {
+        declare(mds, file).map_err(|error| error.about(path))?;
+    }
+    Ok(())
+}
+
+pub(super) fn is_declared(mds: &mut impl Metadata, file: FileId) -> Result<bool> {
+    let names = mds.ask(ask::ListXattr { file })?;
+    Ok(is_volume("", 0, |wanted| names.iter().any(|found| found == wanted)))
+}
+
 /// Applies [`is_volume`], and fetches the file's extended attributes only if they matter.
 pub(super) fn counts_as_volume(
     mds: &mut impl Metadata,
@@ -122,6 +135,7 @@ pub fn grow(link: &mut MdsLink, path: &str, size: VolumeSize) -> Result<u64> {
     if former > size.0 {
         return Err(Error::WouldShrink { path: path.into(), size_bytes: former });
     }
+    protect(link, attr.file, path, size.0)?;
     Ok(former)
 }
 

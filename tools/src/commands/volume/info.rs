@@ -48,8 +48,11 @@ fn sections(details: &Details) -> Vec<(&'static str, Vec<String>)> {
         ),
     };
     let mirror = volume.mirror_role.zip(volume.mirror_lag_s);
+    let unprotected = (!details.protected)
+        .then(|| format!("no: 'volume resize' to {} makes the trash keep it", volume.size_bytes));
     vec![
         ("Volume", vec![volume.path.clone()]),
+        ("Protected", unprotected.into_iter().collect()),
         ("Size", vec![format!("{} ({} bytes)", human(volume.size_bytes), volume.size_bytes)]),
         ("Space", vec![space(volume)]),
         ("Modified", vec![format!("{} UTC", iso_time(details.modified_ms))]),
