@@ -88,10 +88,10 @@ fn a_clone_is_made_at_once_and_goes_its_own_way_while_servers_die() {
     // A clone of the clone survives the removal of both.
     c.admin(&["clone", "/vm/one", "/two"]);
     fs::remove_file(c.mnt("template")).expect("removed");
-    fs::remove_file(c.mnt("vm/one")).expect("removed");
+    c.admin(&["volume", "delete", "/vm/one", "--erase"]);
     told("two", &clone);
     assert!(c.admin(&["explain", "/two"]).contains("3 healthy"));
-    fs::remove_file(c.mnt("two")).expect("removed");
+    c.admin(&["volume", "delete", "/two", "--erase"]);
     wait_until("the room to be free", Duration::from_secs(60), || used_bytes(&c) < 20 * MIB as u64);
 }
 

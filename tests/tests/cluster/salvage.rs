@@ -295,7 +295,7 @@ fn a_disk_gets_nothing_of_a_deleted_clone_whose_base_it_shares() {
     }
     let users = || first_chunk(&c, "/second")["coding"]["users"].take();
     assert_eq!(users(), 2);
-    fs::remove_file(c.mnt("first")).unwrap();
+    c.admin(&["volume", "delete", "/first", "--erase"]);
     wait_until("the first disk to be gone", LONG, || users() == 1);
     c.wait_healthy();
     let lost = servers_of(&first_chunk(&c, "/second")["replicas"]);
