@@ -216,6 +216,8 @@ fn each_way_to_destroy_a_volume_is_undone() {
     }
     let origins = [
         "p volume create $D/template 2M && p clone $D/template $V",
+        "truncate -s 2M mnt$D/template && p clone $D/template $V",
+        "truncate -s 2M mnt$V && p volume info $V | grep -q '^Protected: *no' && p volume resize $V 2M",
         "head -c 2M /dev/urandom >image && p volume import image $V",
         "p volume create $D/a 2M && p snapshot create $D/a s && p snapshot send $D/a s | p snapshot receive $V && \
          p snapshot delete -y $V s",
@@ -291,8 +293,9 @@ fn an_image_is_a_volume_once_qemu_has_locked_it() {
     // Others may grow the image, and QEMU itself may shrink it.
     site.must(&volume, "truncate -s +2M mnt$V");
     writeln!(input, "truncate 3M\nlength").unwrap();
-    assert!(output.any(|line| line.unwrap().contains("3 MiB")));
+    // qemu-io takes a second line from its buffer only when its input is readable again.
     drop(input);
+    assert!(output.any(|line| line.unwrap().contains("3 MiB")));
     assert!(guest.0.wait().unwrap().success());
     site.destroy_and_undo(&volume, &WAYS[0]);
 
