@@ -120,8 +120,9 @@ impl Complaints<'_> {
             let is_learner = |report: &&ChunkReport| {
                 cx.state.chunk(report.chunk).is_some_and(|view| view.role_of(cs) == Some(Role::Learner))
             };
-            for report in chunks.iter().filter(|report| reason == Reason::Full && is_learner(report)) {
-                self.repair.lacks_space(report.chunk, cs, now);
+            let refused = chunks.iter().filter(|report| reason == Reason::Full && is_learner(report));
+            for view in refused.filter_map(|report| cx.state.chunk(report.chunk)) {
+                self.repair.lacks_space(&view, cs, now);
             }
             // Counted once for all chunks that fail together.
             if self.registry.exclusions.suspect(cs, now)

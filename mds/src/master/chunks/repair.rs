@@ -226,8 +226,8 @@ impl Repair {
     }
 
     /// A learner has no space for its copy.
-    pub fn lacks_space(&mut self, chunk: ChunkId, learner: CsId, now: Timestamp) {
-        self.full_targets.note(chunk, learner, now);
+    pub fn lacks_space(&mut self, view: &ChunkView, learner: CsId, now: Timestamp) {
+        self.full_targets.note(view, learner, now);
     }
 
     /// A replica that the set needs has no space for a write that the others hold. Until it has, no learner is filled.
@@ -475,6 +475,10 @@ impl Repair {
         let view_of = |chunk| world.state.chunk(chunk).expect("the rebalancer has just seen it");
         for (chunk, target) in copies {
             let view = view_of(chunk);
+            if self.full_targets.has_refused(chunk, target) {
+                self.look_at(chunk, world.state); // That ends the move.
+                continue;
+            }
             if view.replicas.len() >= MAX_REPLICAS {
                 self.work
                     .set_exchange(chunk, self.rebalancer.moves().leaver(chunk).map(|from| (from, target)));

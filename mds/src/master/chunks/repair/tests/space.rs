@@ -60,7 +60,7 @@ fn a_copy_that_was_refused_for_space_is_tried_again_only_when_there_is_more() {
     leave_out(&mut b);
     b.run_until(100, |b| b.copies() == 1);
     let chunk = leave_out(&mut b);
-    b.repair.lacks_space(chunk, cs[1], b.now);
+    b.repair.lacks_space(&b.state.chunk(chunk).unwrap(), cs[1], b.now);
     b.iterations(1500);
     assert_eq!((b.copies(), b.repair.stage(chunk)), (1, Stage::WithoutPlace));
     b.replica_bytes = Some(GB / 4 - GB / 400);
