@@ -29,8 +29,6 @@ pub enum Mutant {
     NeverMakeRoom,
     /// The master takes each replica for one of its server's mean size.
     BalanceByMeanSize,
-    /// The rebalancer judges servers by their reports alone, without the moves in progress.
-    BalanceIgnoresMoves,
     /// The lead follows each of two hosts that write a file in turns.
     LeadFlaps,
     /// While a room is down, the other one gets more replicas than `per-domain` allows.

@@ -78,7 +78,7 @@ impl Purpose {
         if self == Purpose::Shed { Priority::Drain } else { Priority::Rebalance }
     }
 
-    /// Of the levels of two servers, for a move that does not cross the mean.
+    /// Of the levels of two servers. Less may be no more than the writes in progress.
     fn least_difference(self, margin: f64) -> f64 {
         if self == Purpose::Even { margin } else { margin * STOP_AT }
     }
@@ -189,12 +189,7 @@ impl Balance {
                     return false;
                 }
                 let level = planner.levels.get(cs).expect("it is up");
-                let least = if purpose == Purpose::Level {
-                    0.0
-                } else {
-                    purpose.least_difference(world.balance_margin)
-                };
-                let may_pay = level.least_share() - lowest > least;
+                let may_pay = level.least_share() - lowest > purpose.least_difference(world.balance_margin);
                 gives(&level) && may_pay && self.relieve(Donor { cs, purpose }, &targets, planner)
             });
         }
@@ -381,7 +376,6 @@ struct Offer {
     mean: f64,
     /// The true mean is at most so much higher or lower.
     mean_error: f64,
-    /// For moves that don't cross the mean.
     least_difference: f64,
     /// The chunk stays within copysets.
     is_neighbour: bool,
@@ -407,10 +401,9 @@ impl Offer {
                 && lowers_imbalance(source, target, Cost::unshared(cost.taken.max(1.0)));
         }
         let crosses_mean = source.least_share() > self.mean + self.mean_error && self.ends_below_mean(cost);
-        let has_reason = match self.purpose {
-            Purpose::Even => is_downhill,
-            _ => crosses_mean || self.is_neighbour && is_downhill,
-        };
-        has_reason && target.fits_rebalancing(cost.taken) && lowers_imbalance(source, target, cost)
+        is_downhill
+            && (crosses_mean || self.is_neighbour || self.purpose == Purpose::Even)
+            && target.fits_rebalancing(cost.taken)
+            && lowers_imbalance(source, target, cost)
     }
 }

@@ -11,7 +11,6 @@ use super::moves::{Hop, Launcher, Moves};
 use crate::master::chunks::placement::{Claim, CsView, UNDERFULL};
 use crate::master::chunks::scheduler::Flow;
 use crate::master::chunks::sizes::Cost;
-use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
 use wire::CsId;
 
@@ -43,7 +42,6 @@ pub struct Level {
 
 impl Level {
     pub fn of(view: &CsView, flow: Flow) -> Level {
-        let flow = if on(Mutant::BalanceIgnoresMoves) { Flow::default() } else { flow };
         let used = view.total_bytes.saturating_sub(view.free_bytes);
         Level {
             tier: view.tier,
