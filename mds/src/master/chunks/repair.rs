@@ -485,11 +485,13 @@ impl Repair {
             let (source, priority) = slots.expect("the move has taken its slots");
             self.propose_copy(&view, Slots { source, target, priority }, Reason::Move(priority), world);
         }
-        for view in yields.into_iter().map(view_of) {
-            if let Some(cs) = view.primary().filter(|_| self.work.admits(view.chunk, Reason::Spread)) {
-                let change =
-                    SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Yield { cs } };
-                self.work.propose(change, Reason::Spread, None);
+        for (chunk, next) in yields {
+            let view = view_of(chunk);
+            if let Some(cs) = view.primary().filter(|_| self.work.admits(chunk, Reason::Spread)) {
+                // Only a yield is told to the servers at once, and it can name no replica.
+                let is_next = view.in_sync().nth(1) == Some(next);
+                let action = if is_next { SetAction::Yield { cs } } else { SetAction::Lead { cs: next } };
+                self.work.propose(SetChange { chunk, epoch: view.epoch, action }, Reason::Spread, None);
             }
         }
         for neighbour in skipped.into_iter().flat_map(|chunk| families::neighbours(chunk, world.state)) {

@@ -70,8 +70,8 @@ struct Batch {
 pub struct Orders {
     /// Chunks that get a learner. Their slots are taken.
     pub copies: Vec<(ChunkId, CsId)>,
-    /// Chunks whose next replica is to lead.
-    pub yields: Vec<ChunkId>,
+    /// Chunks with the replica that is to lead.
+    pub yields: Vec<(ChunkId, CsId)>,
     /// Chunks that will not move after all: their neighbours need not keep a replica for them.
     pub skipped: Vec<ChunkId>,
 }

@@ -422,16 +422,18 @@ impl Layout {
         settled().filter_map(ChunkView::primary).for_each(|cs| *led.entry(cs).or_default() += 1);
         let mut yields = Vec::new();
         for view in settled().filter(|view| !view.is_shared && is_movable(view, world)) {
-            let [(primary, _), (next, _), ..] = view.replicas[..] else { continue };
-            let is_well = world.pool.is_well(&world.servers[&next]);
-            if yields.len() < MAX_YIELDS
-                && is_well
-                && led[&primary] >= led.get(&next).copied().unwrap_or(0) + 2
-                && !primary_roles::would_return(view, next, world.state)
-            {
+            let Some(primary) = view.primary().filter(|_| yields.len() < MAX_YIELDS) else { continue };
+            let may_lead = |cs: &CsId| {
+                world.pool.is_well(&world.servers[cs])
+                    && led[&primary] >= led.get(cs).copied().unwrap_or(0) + 2
+                    && !primary_roles::would_return(view, *cs, world.state)
+            };
+            // Two busy servers may be each other's next replica.
+            let next = view.in_sync().find(may_lead);
+            if let Some(next) = next {
                 led.entry(primary).and_modify(|count| *count -= 1);
                 *led.entry(next).or_default() += 1;
-                yields.push(view.chunk);
+                yields.push((view.chunk, next));
             }
         }
         let has_planned = !yields.is_empty();

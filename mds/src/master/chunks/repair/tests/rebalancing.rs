@@ -335,3 +335,24 @@ fn chunks_with_the_most_replicas_are_balanced_too() {
     b.iterations(2000);
     assert_eq!((b.iterations(600), b.is_whole(), b.copies()), (0, true, on_new(&b)));
 }
+
+#[test]
+fn two_servers_that_are_each_others_next_replica_pass_the_primary_role_to_the_third() {
+    let (mut b, cs) = Bench::of_today(3, 1);
+    let template = b.template(1);
+    (0..30).for_each(|_| _ = b.guest(template));
+    for (nth, chunk) in b.views().into_iter().map(|view| view.chunk).enumerate() {
+        let wanted = [cs[nth % 2], cs[1 - nth % 2], cs[2]];
+        // A lead swaps its server with the primary, so two of them put a server into any place.
+        for place in [2, 1] {
+            let other = b.state.chunk(chunk).unwrap().replicas[place].0;
+            for cs in [wanted[place], other].into_iter().filter(|_| other != wanted[place]) {
+                let epoch = b.state.chunk(chunk).unwrap().epoch;
+                b.change(vec![SetChange { chunk, epoch, action: SetAction::Lead { cs } }]);
+            }
+        }
+        assert!(b.state.chunk(chunk).unwrap().in_sync().eq(wanted));
+    }
+    b.settle();
+    assert!(b.most_led() <= 12, "{}", b.most_led());
+}
