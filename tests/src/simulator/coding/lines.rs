@@ -98,11 +98,13 @@ pub fn replica_lacks_the_source(seed: u64) -> Result<(), String> {
     let (file, name, value) = (disk.file, "replicas".to_string(), "2".to_string());
     disk.cluster.ask(MdsRequest::SetPolicy { file, name, value, recursive: false })?;
     disk.cluster.set_property(file, ENCODING, "none")?;
-    disk.cluster.coding_comes_to_rest()?;
-    disk.cluster.run_for(Duration::from_secs(5))?;
+    disk.cluster.run_for(Duration::from_secs(10))?;
     disk.cluster.ask(set_encoding(None))?;
     disk.await_step(("thaw", "share"))?;
-    disk.check_end()
+    disk.await_step(("thaw", "end"))?;
+    disk.cluster.run_for(Duration::from_secs(3))?;
+    disk.cluster.replicas_are_equal()?;
+    disk.verify()
 }
 
 /// A disk and its clones, which form no line because the disk was written since, get another encoding.
