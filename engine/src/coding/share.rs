@@ -15,6 +15,8 @@ use wire::{BlockCrc, ChunkId, DataMeta, Sequence, Status};
 const PIECE_BLOCKS: u32 = (wire::MAX_IO_BYTES / wire::BLOCK_BYTES) as u32;
 /// Each offer costs the replicas a checkpoint. A write to the source spoils the offer that is being collected.
 const EXTENTS_PER_OFFER: usize = 128;
+/// So often a job compares such extents again.
+const MAX_REPEATS: u32 = 3;
 
 enum Stage {
     /// The stages of each piece.
@@ -34,6 +36,7 @@ pub(super) struct SharingThaw {
     /// The extents that were found equal since the last offer, at this watermark of the source.
     equal: Vec<(usize, Extent)>,
     watermark: Sequence,
+    repeats: u32,
     stage: Stage,
     thaw: Convert,
 }
@@ -47,6 +50,7 @@ impl SharingThaw {
             end: blocks.next_multiple_of(EXTENT_BLOCKS),
             equal: Vec::new(),
             watermark: Sequence(0),
+            repeats: 0,
             stage: Stage::Check,
             thaw,
         })
@@ -113,11 +117,9 @@ impl SharingThaw {
                         let meta = DataMeta::decode(&of_source.meta).map_err(|_| Status::BadRequest)?;
                         let [own, theirs] =
                             [own, Ok(of_source)].map(|read| Blocks::of_answer(read, piece.len()));
-                        // Without a watermark, or above it, the other replicas of the source may have other bytes.
-                        if meta.committed > Sequence(0) && meta.committed >= meta.sequence {
-                            self.compare(&shows_base, &own?, &theirs?, meta.committed);
-                        }
-                        piece.end
+                        // A secondary's watermark follows its last write later. Stores share nothing before that.
+                        let version = meta.sequence.max(meta.committed);
+                        self.compare(&shows_base, &own?, &theirs?, version)
                     }
                 };
                 next = Next::Rest;
@@ -135,12 +137,18 @@ impl SharingThaw {
         Ok(next)
     }
 
-    fn compare(&mut self, shows_base: &[bool], own: &Blocks, theirs: &Blocks, watermark: Sequence) {
-        if std::mem::replace(&mut self.watermark, watermark) != watermark {
+    /// Returns the block at which to go on. `version`: of the source, or 0 if it has a gap.
+    fn compare(&mut self, shows_base: &[bool], own: &Blocks, theirs: &Blocks, version: Sequence) -> u32 {
+        if std::mem::replace(&mut self.watermark, version) != version {
+            let first = self.equal.first().map(|(nth, _)| *nth as u32 * EXTENT_BLOCKS);
             self.equal.clear();
+            if let Some(first) = first.filter(|_| self.repeats < MAX_REPEATS) {
+                self.repeats += 1;
+                return first - first % PIECE_BLOCKS;
+            }
         }
         let per_extent = EXTENT_BLOCKS as usize;
-        for nth in (0..shows_base.len()).filter(|nth| shows_base[*nth]) {
+        for nth in (0..shows_base.len()).filter(|nth| shows_base[*nth] && version > Sequence(0)) {
             let blocks = nth * per_extent..(nth + 1) * per_extent;
             let (own, theirs) = (own.slice(&blocks), theirs.slice(&blocks));
             // Equal checksums prove nothing, because a guest can choose them.
@@ -152,6 +160,7 @@ impl SharingThaw {
                 self.equal.push(((self.at / EXTENT_BLOCKS) as usize + nth, extent));
             }
         }
+        self.piece().end
     }
 
     fn take_offer(&mut self) -> Listing {
