@@ -677,6 +677,10 @@ impl Primary {
         let count = blocks.end - blocks.start;
         match body {
             Body::List(related_clones) => cx.store.list_extents(cx.io, ticket, chunk, related_clones),
+            // A job of erasure coding decides by the holes what the chunk reads from its base.
+            _ if head.has(flags::NO_DATA) && conn == crate::coding::OWN => {
+                cx.store.sums_with_holes(cx.io, ticket, chunk, blocks)
+            }
             _ if head.has(flags::NO_DATA) => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),
             _ => cx.store.read(cx.io, ticket, self.set.handle, blocks.start * BLOCK, count * BLOCK),
         }

@@ -378,6 +378,20 @@ impl Store {
         self.submit_sums(io, ticket, chunk, first_block, count, deep.then_some(Want::Sums(None)));
     }
 
+    /// Like a shallow [`Store::sums`], for a caller that must know which blocks are holes. It fails as a read does while a map
+    /// page is lost, whose blocks all seem to hold data.
+    pub(crate) fn sums_with_holes(
+        &mut self,
+        io: &mut dyn Io,
+        ticket: Ticket,
+        chunk: ChunkId,
+        blocks: Range<u32>,
+    ) {
+        if let Some(blocks) = self.blocks_to_sum(ticket, blocks.start, blocks.len() as u32) {
+            self.submit(io, Request::Sums(ticket, chunk, blocks, true));
+        }
+    }
+
     /// Like a deep [`Store::sums`], but shared blocks that this pass has found intact are not read again.
     pub fn verify(
         &mut self,
@@ -405,6 +419,15 @@ impl Store {
         self.reads.verified.skipped_bytes()
     }
 
+    /// `None` if the request is refused.
+    fn blocks_to_sum(&mut self, ticket: Ticket, first_block: u32, count: u32) -> Option<Range<u32>> {
+        if count == 0 || count > 4096 || first_block.saturating_add(count) > MAX_BLOCKS {
+            self.refuse(ticket, format!("sums of {count} blocks at {first_block}"));
+            return None;
+        }
+        Some(first_block..first_block + count)
+    }
+
     fn submit_sums(
         &mut self,
         io: &mut dyn Io,
@@ -414,13 +437,10 @@ impl Store {
         count: u32,
         want: Option<Want>,
     ) {
-        if count == 0 || count > 4096 || first_block.saturating_add(count) > MAX_BLOCKS {
-            return self.refuse(ticket, format!("sums of {count} blocks at {first_block}"));
-        }
-        let blocks = first_block..first_block + count;
+        let Some(blocks) = self.blocks_to_sum(ticket, first_block, count) else { return };
         match want {
             Some(want) => self.submit(io, Request::Read(ticket, chunk, blocks, want)),
-            None => self.submit(io, Request::Sums(ticket, chunk, blocks)),
+            None => self.submit(io, Request::Sums(ticket, chunk, blocks, false)),
         }
     }
 
@@ -1156,8 +1176,13 @@ impl Store {
                 self.writes.start_discard(parts!(self, io), ticket, id, op.version, blocks)
             }
             Request::Read(ticket, _, _, want) => self.start_read(io, ticket, id.into(), blocks, want),
-            Request::Sums(ticket, ..) => {
-                self.finish(ticket, Ok(Done::Sums { crcs: self.chunks.crcs(id, blocks) }))
+            Request::Sums(ticket, _, _, must_know_holes) => {
+                let crcs = self.chunks.crcs(id, blocks.clone());
+                // Data can have that checksum too, so only a read tells.
+                match must_know_holes && crcs.contains(&LOST) {
+                    true => self.prepare(io, Request::Read(ticket, id, blocks, Want::Sums(None))),
+                    false => self.finish(ticket, Ok(Done::Sums { crcs })),
+                }
             }
             Request::NoOp(ticket, _, version) => {
                 let Chunk { born, info, .. } = &self.chunks[id];

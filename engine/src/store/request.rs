@@ -22,8 +22,8 @@ pub(super) enum Request {
     Write(Ticket, WriteOp),
     Discard(Ticket, DiscardOp),
     Read(Ticket, ChunkId, Range<u32>, Want),
-    /// The checksums as they are recorded, without reading the blocks.
-    Sums(Ticket, ChunkId, Range<u32>),
+    /// The checksums as they are recorded, without reading the blocks. With `true` they are read if one may be lost.
+    Sums(Ticket, ChunkId, Range<u32>, bool),
     NoOp(Ticket, ChunkId, WriteVersion),
     Delete(Ticket, ChunkId),
     /// `is_last`: the original is damaged and the last copy.
@@ -85,7 +85,7 @@ impl Request {
             Request::Discard(_, op) => {
                 (op.chunk, blocks(op.offset_bytes, op.length_bytes / BLOCK_BYTES as u32), true)
             }
-            Request::Read(_, chunk, blocks, _) | Request::Sums(_, chunk, blocks) => {
+            Request::Read(_, chunk, blocks, _) | Request::Sums(_, chunk, blocks, _) => {
                 (*chunk, blocks.clone(), false)
             }
             Request::NoOp(_, chunk, _) => (*chunk, 0..1, true),

@@ -1266,6 +1266,13 @@ fn records_are_replayed_over_a_damaged_map_page_whose_other_blocks_are_lost() {
         b = b.crash(2);
         assert_eq!(b.broken, None);
     }
+    // Nobody can tell which blocks of the page are holes, except those that were written since.
+    for (ticket, blocks, is_known) in [(900, 300..316, false), (901, 0..16, false), (902, 32..64, true)] {
+        b.store.sums_with_holes(&mut b.io, Ticket(ticket), ChunkId(2), blocks);
+        b.settle();
+        let sums = b.finished.iter().find(|f| f.0 == ticket).expect("it ended");
+        assert_eq!(sums.1.is_ok(), is_known, "ticket {ticket}");
+    }
     // Data from another replica repairs it, and former holes become holes again.
     b.put(2, 0, &[9; 160], 6);
     let t = b.discard(2, 160, PAGE_BLOCKS - 160, 7);
