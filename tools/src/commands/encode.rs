@@ -238,7 +238,7 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
     let chunks = plural(subjects.iter().map(|subject| subject.failures).sum::<u64>(), "chunk");
     Err(format!(
         "{chunks} can't be converted, the first in {path}; all others are done. 'check' and 'get-event' show why. \
-         Restore any lost blocks, and run encode again"
+         Free some space if the servers have no room for the new fragments, or restore any lost blocks, and run encode again"
     ))
 }
 
