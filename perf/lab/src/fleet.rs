@@ -104,7 +104,8 @@ impl Shard {
         let blocks = 16 * DATA_EXTENTS;
         let mut extents = OVERLAY_EXTENTS;
         match conversion {
-            Conversion::Seal { base, encoding, .. } => {
+            Conversion::SealAsOrdered(order) => {
+                let (base, encoding) = (order.base, order.encoding);
                 return JobEnd::Sealed(Base {
                     id: base,
                     geometry: Geometry::new(encoding, blocks),
@@ -230,7 +231,9 @@ impl Fleet {
                     self.shards.get_mut(new).expect("it is new"),
                 );
                 new.bases = old.bases;
-                new.counts = Counts { is_under_way: false, ..old.counts };
+                // No reminder waits for more than an hour, so these are all that the first hour brings.
+                let reminders = old.counts.reminders.into_values().map(|kept| ((io.now(), kept.chunk), kept));
+                new.counts = Counts { is_under_way: false, reminders: reminders.collect(), ..old.counts };
             }
         }
         (self.has_left, self.client) = (false, None);

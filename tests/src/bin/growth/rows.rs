@@ -4,7 +4,6 @@ use crate::daemon::{BUSY_DISKS, LOAD, disk_report, usage_report};
 use crate::meter::Events;
 use crate::rig::{CHUNKS, IDLE, Requester, Rig, TOOL};
 use crate::verdict::Growth;
-use std::time::Duration;
 use wire::coding::{CodingReply, CodingRequest, Progress};
 use wire::mds_api::{
     AttachmentChange, AuditQuery, AuditRequest, MdsReply, MdsRequest, SnapshotRequest, VolumeReply,
@@ -95,22 +94,17 @@ pub static MANY_BASES: &[Row] = &[
     flat("many bases: a seal", seal),
     flat("many bases: a rebase with seven snapshots", rebase),
     sliced("many bases: the loss of a server", |rig| rig.count(Rig::lose_server)),
-    sliced("many bases: the first seconds of a new master", |rig| new_master(rig, IDLE)),
-    // The shards remind it of every chunk, because each is due for a rebase when its base is a day old.
-    linear("many bases: the first hour of a new master", |rig| {
-        new_master(rig, Duration::from_millis(HOUR_MS))
-    })
-    .once(Events::RequestsAndTicks),
+    // The shards remind it of every chunk, because each is due for a rebase when its base is a day old. They do so at once, which
+    // leaves only the scans for the rest of the hour.
+    sliced("many bases: the first hour of a new master", |rig| {
+        rig.restart_master();
+        rig.count(|rig| {
+            rig.meet_master();
+            rig.wait(2 * IDLE);
+        });
+        assert!(rig.coded_chunks() >= rig.guests.len(), "the new master has lost bases");
+    }),
 ];
-
-fn new_master(rig: &mut Rig, time: Duration) {
-    rig.restart_master();
-    rig.count(|rig| {
-        rig.meet_master();
-        rig.wait(time);
-    });
-    assert!(rig.coded_chunks() >= rig.guests.len(), "the new master has lost bases");
-}
 
 fn seal(rig: &mut Rig) {
     let guest = rig.disk_to_encode();
