@@ -109,7 +109,7 @@ fn encode_rebases_a_disk_with_its_snapshot_or_says_that_it_cannot() {
     assert_eq!(encode(&c, &client, "/other", "2+1"), 1);
     rewrite(&mut other, 300);
     c.kill("cs3");
-    c.try_admin(&["encode", "--wait", "/other"]).refused(&["can't be converted"]);
+    c.try_admin(&["encode", "--wait", "/other"]).refused(&["/other", "run encode again"]);
     other.verify();
 }
 
