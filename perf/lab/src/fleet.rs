@@ -115,7 +115,10 @@ impl Shard {
                     digests: vec![0; encoding.fragments()],
                 });
             }
-            Conversion::Attach(placed) => _ = self.bases.insert(chunk, placed.base),
+            Conversion::Attach(placed) => {
+                self.bases.insert(chunk, placed.base);
+                self.counts.changed.push(chunk);
+            }
             Conversion::Rebase(change) => {
                 self.bases.insert(chunk, change.to.base);
                 extents = 0;
