@@ -176,6 +176,7 @@ fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
     site.on("", &["set-attr", "/tenants/a/vm", "replicas=2:1"]).ok();
     site.on("a", &["clone", "/vm", "/../vm2"]).ok();
     fs::remove_file(all.join("tenants/a/vm2")).unwrap();
+    site.on("", &["trash", "empty"]).ok();
 
     site.on("a", &["clone", "/../../secret", "/mine"]).refused(&["no such file"]);
     let (addr, dir) = (format!("127.0.0.1:{}", free_ports()), site.path("a", "server"));
