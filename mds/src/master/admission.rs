@@ -146,7 +146,7 @@ impl Master {
         let Some(client) = request.permission().session.filter(|client| *client != ClientId(0)) else {
             return Ok(());
         };
-        if on(Mutant::RepetitionsWait) {
+        if on(Mutant::RepetitionsWait) || on(Mutant::RepeatsAreRecorded) {
             return Ok(());
         }
         if cx.state.snapshots().request_of_rollback() == Some((client, number)) {
