@@ -6,7 +6,7 @@ use super::Report;
 use super::chunk_state::{Condition, Surroundings};
 use super::protection::ProtectionCheck;
 use crate::master::chunks::placement;
-use crate::master::chunks::scan_budget::{WEIGHT_OF_BASE, take_with_bases};
+use crate::master::chunks::scan_budget::take_with_bases;
 use crate::state::{ChunkView, queries};
 use shards::Timestamp;
 use std::time::Duration;
@@ -18,6 +18,8 @@ use wire::{ChunkId, FileId};
 const COUNTED_AT_ONCE: u32 = 10_000;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
+/// A base adds as much as so many chunks, if each disk has few chunks and its attributes must be looked up.
+const CHUNKS_PER_BASE: u64 = 10;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
 /// The pause is so much longer if nothing has changed.
 const CALM_PAUSE: Duration = Duration::from_secs(120);
@@ -169,7 +171,7 @@ impl Report<'_, '_> {
 
     fn counts_by_and_by(&self) -> bool {
         let chunks = self.cx.state.chunks();
-        let of_bases = (chunks.coded().link_count() * WEIGHT_OF_BASE) as u64;
+        let of_bases = chunks.coded().link_count() as u64 * CHUNKS_PER_BASE;
         chunks.count() + chunks.sharer_count() / SHARERS_PER_CHUNK + of_bases > u64::from(COUNTED_AT_ONCE)
     }
 

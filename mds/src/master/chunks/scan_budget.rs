@@ -8,7 +8,7 @@ use crate::state::State;
 use wire::ChunkId;
 
 /// What a base adds to the weight of a chunk, in a scan that reads the base and what the files ask of it.
-pub const WEIGHT_OF_BASE: usize = 4;
+const WEIGHT_OF_BASE: usize = 4;
 
 /// The first of these chunks for such a scan, until the budget is used up.
 pub fn take_with_bases(
