@@ -478,6 +478,7 @@ fn a_tenant_keeps_what_the_administrator_has_set_and_is_not_told_that_the_master
 
     site.on("a", &["snapshot", "create", "/", "s"]).ok();
     fs::remove_file(mnt.join("slow/disk")).unwrap();
+    site.on("", &["trash", "empty"]).ok();
     write_synced(&mnt.join("new"), &data);
     wait_until("the snapshot to count", SOON, || {
         site.on("", &["get-attr", "/a"]).ok().contains("quota-used=2097152")
