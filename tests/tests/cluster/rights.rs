@@ -175,7 +175,7 @@ fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
     site.on("a", &["set-attr", own.to_str().unwrap(), "chunk-size=1M"]).ok();
     site.on("", &["set-attr", "/tenants/a/vm", "replicas=2:1"]).ok();
     site.on("a", &["clone", "/vm", "/../vm2"]).ok();
-    fs::remove_file(all.join("tenants/a/vm2")).unwrap();
+    site.on("", &["volume", "delete", "/tenants/a/vm2", "--erase"]).ok();
 
     site.on("a", &["clone", "/../../secret", "/mine"]).refused(&["no such file"]);
     let (addr, dir) = (format!("127.0.0.1:{}", free_ports()), site.path("a", "server"));
@@ -476,7 +476,7 @@ fn a_tenant_keeps_what_the_administrator_has_set_and_is_not_told_that_the_master
     );
 
     site.on("a", &["snapshot", "create", "/", "s"]).ok();
-    fs::remove_file(mnt.join("slow/disk")).unwrap();
+    site.on("a", &["volume", "delete", "/slow/disk", "--erase"]).ok();
     write_synced(&mnt.join("new"), &data);
     wait_until("the snapshot to count", SOON, || {
         site.on("", &["get-attr", "/a"]).ok().contains("quota-used=2097152")
