@@ -105,6 +105,7 @@ fn a_directory_is_encoded_shown_and_thawed() {
     c.admin(&["clone", "-p", "/d/e/image", "/d/clone"]);
     c.admin(&["snapshot", "create", "-p", "/d/clone", "s"]);
     File::create(c.mnt("d/clone")).unwrap();
+    c.admin(&["trash", "empty", "/d", "--yes"]);
     let exclusive =
         || number(&c.json(&["snapshot", "list", "-p", "/d/clone"])["snapshots"][0]["exclusive_bytes"]);
     assert_eq!(exclusive(), 0);
