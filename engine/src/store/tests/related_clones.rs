@@ -163,8 +163,11 @@ fn a_source_that_is_being_written_shares_the_extents_that_the_writes_leave_alone
     };
     assert_eq!(taken_of_younger(&|_, _| {}, &rewrite), [0, 1, 3], "after the offer has come");
     assert_eq!(taken_of_younger(&|b, _| rewrite(b), &|_| {}), [0; 0], "before: nobody knows where");
-    let is_behind = |_: &mut Bench, offer: &mut Listing| offer.related_clones[0].sequence = Sequence(5);
-    assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0, 1, 2, 3], "it has had them since its fork");
+    let is_behind = |_: &mut Bench, offer: &mut Listing| {
+        offer.related_clones[0].sequence = Sequence(5);
+        offer.extents[..3].iter_mut().for_each(|extent| extent.is_shared = true);
+    };
+    assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0, 1, 2], "it has had the shared ones since its fork");
 }
 
 #[test]

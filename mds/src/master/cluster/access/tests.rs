@@ -323,7 +323,7 @@ const OF_READER: &str = "properties usage open_session keep_alive close_session 
     release map refresh make_room stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable waiting writing overdue \
     in_room audit locks trash mirror snapshot adopt list_volumes volumes hosts";
 const OF_WRITER: &str = "keys set_attr create unlink rename set_xattr remove_xattr open extend allocate return_chunks set_policy revoke \
-    clone settle end_away delegate enter set_policy_below posix coding owner marks change_mirror";
+    clone settle end_away delegate enter set_policy_below posix coding owner marks change_mirror change_snapshot";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions archive_stat removal_stat \
     may_remove_mds renew health overview drives fences";
 
@@ -372,6 +372,11 @@ fn every_request_is_tried_with_every_role() {
                     if !matches!(**asked, wire::mds_api::MirrorRequest::List { .. }) =>
                 {
                     "change_mirror"
+                }
+                MdsRequest::Snapshot(asked)
+                    if matches!(**asked, wire::mds_api::SnapshotRequest::Trash { .. }) =>
+                {
+                    "change_snapshot"
                 }
                 _ => <&str>::from(request),
             };
