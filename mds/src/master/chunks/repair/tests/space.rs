@@ -52,6 +52,7 @@ fn a_copy_that_was_refused_for_space_is_tried_again_only_when_there_is_more() {
     let (mut b, cs) = bench(&[1, 2, 3], "2:2");
     let file = b.file("hit", &[vec![cs[0], cs[1]]]);
     b.file("kept", &vec![vec![cs[1], cs[2]]; 400]);
+    b.iterations(100); // The servers report that they are full.
     let leave_out = |b: &mut Bench| {
         let ChunkView { chunk, epoch, .. } = b.state.chunks_of(file, 0).next().unwrap();
         b.change(vec![SetChange { chunk, epoch, action: SetAction::Drop { cs: vec![cs[1]], force: true } }]);
