@@ -53,7 +53,10 @@ fn a_deleted_volume_or_snapshot_comes_back_from_the_trash() {
         let copy = format!("{id}-copy");
         let request = from_snapshot(id, creating(&copy, 32, &capability));
         wait_until("the mount shows the snapshot", || site.controller.act("CreateVolume", &request).is_ok());
-        assert_eq!(std::fs::read_to_string(site.start_pod(node, &copy, &capability).join("file")).unwrap(), id);
+        assert_eq!(
+            std::fs::read_to_string(site.start_pod(node, &copy, &capability).join("file")).unwrap(),
+            id
+        );
         site.stop_pod(node, &copy);
 
         site.controller.act("DeleteVolume", &by_id(id)).unwrap();
