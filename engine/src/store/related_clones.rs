@@ -109,15 +109,6 @@ pub(super) fn watch(chunks: &mut Chunks, id: ChunkId, offer: &Listing) {
     chunks.watches.add(watches);
 }
 
-/// Whether an extent that the offer marks for `related` had the offered contents at the watermark `committed` too. What a
-/// younger chunk shares with the chunk `id`, it has had since it was forked, or it had holes there before a thaw. An older one
-/// may have got it just before, and so may any that a thaw offers: it shares nothing yet.
-fn is_offered_at(committed: Sequence, related: Version, id: ChunkId, offered: &Extent) -> bool {
-    committed == related.sequence
-        || committed < related.sequence && related.chunk > id && offered.is_shared
-        || on(Mutant::ShareFromAnyVersion)
-}
-
 /// An extent of a related clone that has provably the contents which the offer to the chunk `id` means, and that may be shared
 /// in a checkpoint of this scope: no record that a replay would apply touches it.
 fn shareable(
@@ -129,7 +120,8 @@ fn shareable(
 ) -> Option<(Place, Crcs)> {
     let source = parts.chunks.get(related.chunk)?;
     let is_proven = |committed, written_before| {
-        is_offered_at(committed, related, id, offered) && written_before <= scope.cut_of(related.chunk)
+        (committed == related.sequence || on(Mutant::ShareFromAnyVersion))
+            && written_before <= scope.cut_of(related.chunk)
     };
     let watch = parts.chunks.watches.get(id, related.chunk).filter(|watch| watch.is_untouched(nth));
     let is_same = is_proven(source.info.committed, source.written_before)

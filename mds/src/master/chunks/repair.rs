@@ -231,9 +231,9 @@ impl Repair {
     }
 
     /// A replica that the set needs has no space for a write that the others hold. Until it has, no learner is filled.
-    pub fn member_lacks_space(&mut self, chunk: ChunkId) {
-        if self.work.fill(chunk).is_some() {
-            self.work.set_held_up(chunk, true);
+    pub fn member_lacks_space(&mut self, chunk: ChunkId, epoch: Epoch) {
+        if self.work.fill(chunk).is_some_and(|fill| fill.epoch == epoch) {
+            self.work.free_slots(chunk);
         }
     }
 

@@ -285,6 +285,15 @@ impl WorkTable {
         });
     }
 
+    /// The chunk's copy stands still for another reason than damage.
+    pub fn free_slots(&mut self, chunk: ChunkId) {
+        self.update(chunk, |entry| {
+            if let Some(Step::Copying(fill)) = &mut entry.step {
+                fill.is_held_up = true;
+            }
+        });
+    }
+
     pub fn set_exchange(&mut self, chunk: ChunkId, exchange: Option<(CsId, CsId)>) {
         self.update(chunk, |entry| entry.exchange = exchange);
     }

@@ -10,12 +10,15 @@ use wire::FileId;
 use wire::property::{BACKUP_MAX_AGE, ENCODING, PARITY_TIER};
 
 const ALWAYS_SEEN: usize = 200;
+/// Of an attribute for which `health` needs only one file of each value.
+const EXAMPLES_ALWAYS_SEEN: usize = 32;
 /// A pass over 20,000 takes ten seconds.
 const READ_PER_TICK: usize = 100;
 
 /// The files that have one attribute.
 pub struct Setters {
     name: &'static str,
+    always_seen: usize,
     /// Of the last complete pass, and of this one so far.
     notable: BTreeSet<FileId>,
     found: BTreeSet<FileId>,
@@ -24,14 +27,14 @@ pub struct Setters {
 }
 
 impl Setters {
-    fn of(name: &'static str) -> Setters {
-        Setters { name, notable: BTreeSet::new(), found: BTreeSet::new(), next: None }
+    fn of(name: &'static str, always_seen: usize) -> Setters {
+        Setters { name, always_seen, notable: BTreeSet::new(), found: BTreeSet::new(), next: None }
     }
 
     /// `is_notable` also gets the files that this pass has found.
     fn advance(&mut self, state: &State, is_notable: impl Fn(FileId, &BTreeSet<FileId>) -> bool) {
         let from = |first| state.namespace().properties().files_from(self.name, first);
-        let first = self.next.or_else(|| from(FileId(0)).nth(ALWAYS_SEEN));
+        let first = self.next.or_else(|| from(FileId(0)).nth(self.always_seen));
         let mut files = first.into_iter().flat_map(from);
         for file in files.by_ref().take(READ_PER_TICK) {
             if is_notable(file, &self.found) {
@@ -57,7 +60,8 @@ impl Setters {
     /// The files to look at, in order and with their values.
     pub fn files<'a>(&self, state: &'a State) -> impl Iterator<Item = (FileId, &'a str)> + use<'a> {
         let (properties, name) = (state.namespace().properties(), self.name);
-        let mut files: BTreeSet<FileId> = properties.files_from(name, FileId(0)).take(ALWAYS_SEEN).collect();
+        let mut files: BTreeSet<FileId> =
+            properties.files_from(name, FileId(0)).take(self.always_seen).collect();
         files.extend(self.notable.iter().chain(self.found.iter()).copied());
         files.into_iter().filter_map(move |file| Some((file, properties.own(file, name)?)))
     }
@@ -71,8 +75,9 @@ pub struct Attributes {
 
 impl Default for Attributes {
     fn default() -> Attributes {
-        let [encodings, parity_tiers, backup_ages] = [ENCODING, PARITY_TIER, BACKUP_MAX_AGE].map(Setters::of);
-        Attributes { encodings, parity_tiers, backup_ages }
+        let [encodings, parity_tiers] =
+            [ENCODING, PARITY_TIER].map(|name| Setters::of(name, EXAMPLES_ALWAYS_SEEN));
+        Attributes { encodings, parity_tiers, backup_ages: Setters::of(BACKUP_MAX_AGE, ALWAYS_SEEN) }
     }
 }
 
@@ -100,9 +105,10 @@ mod tests {
         for tick in 0..30 {
             attributes.tick(&state, 0);
             let later = |setters: &Setters| {
-                Vec::from_iter(setters.files(&state).skip(ALWAYS_SEEN).map(|(_, value)| value))
+                Vec::from_iter(setters.files(&state).skip(setters.always_seen).map(|(_, value)| value))
             };
-            let expected = if tick < 7 { (vec!["2+1"], vec![]) } else { (vec!["2+1", "4+2"], vec!["60"]) };
+            let encodings = if tick < 8 { vec!["2+1"] } else { vec!["2+1", "4+2"] };
+            let expected = (encodings, if tick < 7 { vec![] } else { vec!["60"] });
             assert_eq!((later(&attributes.encodings), later(&attributes.backup_ages)), expected, "{tick}");
         }
     }
