@@ -109,6 +109,25 @@ pub(super) fn watch(chunks: &mut Chunks, id: ChunkId, offer: &Listing) {
     chunks.watches.add(watches);
 }
 
+/// Whether an extent that the offer marks for `related` had the offered contents at the watermark `committed` too. What a
+/// younger chunk shares with the chunk `id`, it has had since it was forked, unless a thaw has joined the two later. An
+/// older one may have got it just before.
+fn is_offered_at(
+    parts: &Parts,
+    committed: Sequence,
+    related: Version,
+    id: ChunkId,
+    offered: &Extent,
+) -> bool {
+    let was_never_coded =
+        |id| parts.chunks.get(id).is_some_and(|chunk: &Chunk| !chunk.info.epoch.may_have_base());
+    let is_from_fork =
+        || related.chunk > id && offered.is_shared && [id, related.chunk].into_iter().all(was_never_coded);
+    committed == related.sequence
+        || committed < related.sequence && is_from_fork()
+        || on(Mutant::ShareFromAnyVersion)
+}
+
 /// An extent of a related clone that has provably the contents which the offer to the chunk `id` means, and that may be shared
 /// in a checkpoint of this scope: no record that a replay would apply touches it.
 fn shareable(
@@ -120,8 +139,7 @@ fn shareable(
 ) -> Option<(Place, Crcs)> {
     let source = parts.chunks.get(related.chunk)?;
     let is_proven = |committed, written_before| {
-        (committed == related.sequence || on(Mutant::ShareFromAnyVersion))
-            && written_before <= scope.cut_of(related.chunk)
+        is_offered_at(parts, committed, related, id, offered) && written_before <= scope.cut_of(related.chunk)
     };
     let watch = parts.chunks.watches.get(id, related.chunk).filter(|watch| watch.is_untouched(nth));
     let is_same = is_proven(source.info.committed, source.written_before)

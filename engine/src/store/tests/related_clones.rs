@@ -167,7 +167,7 @@ fn a_source_that_is_being_written_shares_the_extents_that_the_writes_leave_alone
         offer.related_clones[0].sequence = Sequence(5);
         offer.extents[..3].iter_mut().for_each(|extent| extent.is_shared = true);
     };
-    assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0; 0], "equal checksums prove nothing");
+    assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0, 1, 2], "it has had the shared ones since its fork");
 }
 
 #[test]
