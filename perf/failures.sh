@@ -231,7 +231,7 @@ measure() {
 
 make_disks
 make_hosts
-trap 'limit_all_disks 0 0; set_rotational 0' EXIT
+trap 'limit_all_disks 0 0; restore_disks' EXIT
 [[ $systems != *ceph* ]] || prepare_ceph
 echo "| fault | system | longest wait, ms | after the first 10 s | p99, ms | errors | rebuild, MiB/s |"
 echo "|---|---|---|---|---|---|---|"

@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # One disk of a guest on the raw disk, on Ceph's RBD and on pstorage, or on several builds of pstorage, in turns on the same three disks;
-# or many guests on pstorage.
+# or many guests on pstorage. docs/measuring.md has the rows and the method.
 #
 #   perf/hosting.sh [DIR on a disk] disk|fleet
-#   perf/hosting.sh [DIR on a disk] compare 'PROGRAMS [options of make-cs]'...
+#   perf/hosting.sh [DIR on a disk] compare|counts|fleet 'PROGRAMS [options of make-cs]'...
 #
-# As root, with fio; it takes 18 GB in DIR (fleet: 33 GB), more with larger journals, and leaves nothing there. It runs in namespaces of its own.
-# ROWS selects rows of perf/rows.sh, and SYSTEMS="raw ceph mount daemon" the systems of `disk`. `compare` uses WAY=daemon, or the mount.
-# JOURNAL=256M, GIB=100, ROUNDS=3 (compare: 2), SECONDS_EACH=8 (compare: 5), STEADY_SECONDS=30. Write-back has ended after a REST=2.5 s.
+# As root, with fio and jq (counts: and perf); it takes 18 GB in DIR (fleet: 33 GB), more with larger journals, and leaves nothing there.
+# It runs in namespaces of its own. ROWS selects rows of perf/rows.sh and perf/variants.sh, or loads of `fleet`.
+# SYSTEMS="raw ceph mount daemon" selects the systems of `disk`. `compare` and `counts` use WAY=daemon, or the mount.
+# JOURNAL=256M, GIB=100, ROUNDS=3 (with builds: 2), SECONDS_EACH=8 (compare: 5), STEADY_SECONDS=30, LEAD_IN=3, AGEING_MIB=32 for each GiB.
+# Write-back has ended after a REST=2.5 s (counts: 7).
 # BIN has pcs-bench, pcs-lab and the programs of `disk` and `fleet` (target/release, built first unless NO_BUILD is set).
 # PLOTS=DIR gets the plots, and KEEP=DIR the reports and the servers' logs. SPARSE=1 starts sooner, and is good for counts, but not for times.
 set -euo pipefail
@@ -15,23 +17,37 @@ cd "$(dirname "$0")/.."
 script=("$PWD/perf/hosting.sh" "$@")
 fail() { echo "$*" >&2; exit 2; }
 dir=/var/tmp
-[[ ${1:-disk} =~ ^(disk|fleet|compare)$ ]] || { dir=$1; shift; }
+[[ ${1:-disk} =~ ^(disk|fleet|compare|counts)$ ]] || { dir=$1; shift; }
 part=${1:-}
-[[ $part =~ ^(disk|fleet)$ && $# = 1 || $part = compare && $# -gt 1 ]] ||
-    fail "usage: perf/hosting.sh [DIR] disk | fleet | compare 'PROGRAMS [options of make-cs]'..."
+[[ $part = disk && $# = 1 || $part = fleet || $part =~ ^(compare|counts)$ && $# -gt 1 ]] ||
+    fail "usage: perf/hosting.sh [DIR] disk | fleet | compare|counts|fleet 'PROGRAMS [options of make-cs]'..."
 sides=("${@:2}")
 bin=$(realpath -m "${BIN:-target/release}")
 ceph=$(realpath -m "${CEPH:-target/ceph}")
 systems=${SYSTEMS:-raw ceph mount daemon}
-seconds=${SECONDS_EACH:-8} rounds=${ROUNDS:-3}
-[ "$part" != compare ] || seconds=${SECONDS_EACH:-5} rounds=${ROUNDS:-2}
+seconds=${SECONDS_EACH:-8} rounds=${ROUNDS:-3} rest=${REST:-2.5}
+[ $# = 1 ] || rounds=${ROUNDS:-2}
+[ "$part" != compare ] || seconds=${SECONDS_EACH:-5}
 source perf/testbed.sh
 source perf/ceph.sh
+source perf/turns.sh
 source perf/rows.sh
-rows=${ROWS:-$(all_rows)}
+source perf/variants.sh
+source perf/fio.sh
+source perf/fleet.sh
+case $part in
+    fleet) wanted=${ROWS:-$loads} ;;
+    counts) wanted=${ROWS:-full_wide write32 twelve_write32} rest=${REST:-7} ;;
+    *) wanted=${ROWS:-plain} ;;
+esac
 
 if [ -z "${work:-}" ]; then
-    for row in $rows; do [[ " $(all_rows)" == *" $row "* ]] || fail "there is no row $row, only: $(all_rows)"; done
+    if [ "$part" = fleet ]; then
+        for load in $wanted; do [[ " $loads " == *" $load "* ]] || fail "there is no load $load, only: $loads"; done
+    else
+        check_names
+    fi
+    [[ $part != counts || ! $(clusters) =~ thin|paced\ snapshot|aged|later ]] || fail "counts has no first writes and no aged disks: use compare"
     source perf/build.sh
     for side in "${sides[@]}"; do [ -x "${side%% *}/pstorage-csd" ] || fail "${side%% *} has no pstorage-csd"; done
     [[ $part != disk || $systems != *ceph* ]] || fetch_ceph
@@ -41,108 +57,116 @@ if [ -z "${work:-}" ]; then
     exit
 fi
 
-# on_pstorage WAY PROGRAMS OPTION...: runs pcs-bench on a new cluster. Its copy has no `pstorage` beside it, and so takes that of the cluster.
-on_pstorage() {
-    local programs=$2 daemon=()
-    start_pstorage "$programs"
-    [ "$1" = mount ] || { start_daemon "$programs"; daemon=(--daemon="$work/volumed"); }
-    PATH=$programs:$PATH "$work/pcs-bench" fleet "$work/mnt" --json --pids "$pids" --disks "$(disk_devices)" --rest "${REST:-2.5}" "${daemon[@]}" "${@:3}"
-}
-
-# with_fio SYSTEM GROUP RESULT: a report for each row. The raw disk has no snapshots, and its blocks are as far apart as those of a chunk server.
-with_fio() {
-    local row options stride=64 file=$work/disk1/image log=$work/log fio=(fio --ioengine=io_uring --filename="$work/disk1/image")
-    if [ "$1" = ceph ]; then
-        stride=2048 file=image log=/work/log fio=(in_ceph fio --ioengine=rbd --pool=rbd --rbdname=image)
-        start_ceph
-        in_ceph rbd create image --size $((pieces * 2 > 512 ? pieces * 2 : 512))M >&2
-    else
-        truncate -s $((pieces * stride > 512 << 10 ? pieces * stride : 512 << 10))K "$file"
+# choose mount|daemon|NUMBER_OF_A_SIDE: sets $programs, $way and $cs_options.
+choose() {
+    programs=$bin way=$1 cs_options=()
+    if [[ $1 == [0-9]* ]]; then
+        read -r -a cs_options <<< "${sides[$1]}"
+        programs=$(realpath "${cs_options[0]}") way=${WAY:-daemon} cs_options=("${cs_options[@]:1}")
     fi
-    fio+=(--output-format=json --direct=1 --fallocate=none --refill_buffers=0)
-    fio_options "fill_$2" $stride
-    "${fio[@]}" --name=fill "${options[@]}" > "$3-fill.json"
-    for row in $(chosen "$2"); do
-        [[ $row != first && $1-$row != raw-snapshot* ]] || continue
-        fio_options "$row" $stride
-        if [[ $row =~ ^(snapshot|wide|skewed) ]]; then
-            write_log "$row" "$file" $stride > "$work/log"
-            options+=(--rw=randwrite --read_iolog="$log")
-        fi
-        [[ $row != snapshot* ]] || in_ceph rbd snap create --no-progress image@before >&2
-        "${fio[@]}" --name="$row" "${options[@]}" > "$3-$row.json"
-    done
+    [ "$variant" != full ] || cs_options+=(--capacity "$(full_capacity)")
 }
 
-# measure SYSTEM|NUMBER_OF_A_SIDE GROUP RESULT
+start_cluster() {
+    start_pstorage "$programs"
+    [ "$way" = mount ] || start_daemon "$programs"
+    [ "$variant" != full ] || add_ballast
+}
+
+# on_pstorage OPTION...: runs pcs-bench on a new cluster. Its copy has no `pstorage` beside it, and so takes that of the cluster.
+on_pstorage() {
+    local daemon=()
+    start_cluster
+    [ "$way" = mount ] || daemon=(--daemon="$work/volumed")
+    PATH=$programs:$PATH "$work/pcs-bench" fleet "$work/mnt" --json --pids "$pids" --disks "$(disk_devices)" --rest "$rest" "${daemon[@]}" "$@"
+}
+
+# measure SYSTEM|NUMBER_OF_A_SIDE GROUP RESULT. pcs-lab takes the first run in a report thin.json for the row of first writes.
 measure() {
-    local options programs=$bin way=$1 cs_options=()
-    case $1 in
-        raw | ceph) with_fio "$@"; return ;;
-        mount | daemon) ;;
-        *)
-            read -r -a cs_options <<< "${sides[$1]}"
-            programs=$(realpath "${cs_options[0]}") way=${WAY:-daemon} cs_options=("${cs_options[@]:1}") ;;
+    local result=$3
+    if [[ $1 =~ raw|ceph ]]; then
+        [ "$variant" != plain ] || with_fio "$@"
+        return
+    fi
+    choose "$1"
+    case $variant in
+        aged | later) make_image pstorage; read_aged "$result" "${fio[@]}"; return ;;
+        full) full_options "$2" "$(journal_bytes "${cs_options[*]}")" ;;
+        *) fleet_options "$2" "$(journal_bytes "${cs_options[*]}")" ;;
     esac
-    fleet_options "$2" "$(journal_bytes "${cs_options[*]}")"
-    on_pstorage "$way" "$programs" "${options[@]}" > "$3.json"
+    [ "$variant-$rows" != full-snapshot ] || result=${3%/*}/snapshot
+    on_pstorage "${options[@]}" > "$result.json"
+    # shellcheck disable=SC2016 # jq's variables
+    [ "$part" != compare ] || record '
+        .fleet | if $is_thin then .[0].title = "first" else . end | .[] | select(.title | IN($rows | splits(" ")))
+        | {row: ($prefix + .title), base: (if $prefix > "" then .title else null end), figures: {"per second": .ops_per_s, "CPU us": .cpu_us_per_op.host}}' \
+        --arg rows "$rows" --arg prefix "$(name_of "$variant" "")" --argjson is_thin "$([ "$2" = thin ] && echo true || echo false)" < "$result.json"
 }
 
-# in_turns SYSTEM...: every second round has the reverse order, so that a drift of the machine affects all alike.
+# in_turns measure|count SYSTEM...
 in_turns() {
-    local round group system order=("$@")
+    local round cluster all variant group rows side
+    mapfile -t all < <(clusters)
     for round in $(seq "$rounds"); do
-        for group in $groups; do
-            [ -n "$(chosen "$group")" ] || continue
-            for system in "${order[@]}"; do
-                echo "$SECONDS s: round $round, $group, $system" >&2
-                mkdir -p "$work/results/$system/$round"
-                measure "$system" "$group" "$work/results/$system/$round/$group"
+        for cluster in "${all[@]}"; do
+            read -r variant group rows <<< "$cluster"
+            for side in $(in_order "$round" "${@:2}"); do
+                echo "$SECONDS s: round $round, $(name_of "$variant" "$group"), $side" >&2
+                mkdir -p "$work/results/$variant/$side/$round"
+                "$1" "$side" "$group" "$work/results/$variant/$side/$round/$group"
                 stop_all
             done
         done
-        mapfile -t order < <(printf '%s\n' "${order[@]}" | tac)
     done
 }
 
-# many_guests first|steady: a table with one new cluster for each load.
-many_guests() {
-    local load options number=0 before=(--mix read --seconds 0.01) time=$seconds
-    if [ "$1" = steady ]; then
-        before=(--aged --mix write --depths 8 --seconds "$lead_in" --at-least $(($(journal_bytes "") * 2 / 16)))
-        time=${STEADY_SECONDS:-30}
-    fi
-    for load in "--depths 1,8" "--rate 100 --noisy" "--rate 100 --snapshots 2"; do
-        number=$((number + 1))
-        options=(--guests 16 --size $((pieces * 2))M --data $((pieces * 64))K --used $((pieces * 64 / 50 / 64 * 64))K)
-        on_pstorage daemon "$bin" "${options[@]}" --title warm-up "${before[@]}" --no-pause --then "$load --seconds $time" > "$work/results/$1-$number.json"
-        stop_all
+# print_tables disk|compare ARGUMENT...: those of pcs-lab, for each variant.
+print_tables() {
+    local variant plots
+    for variant in $variants; do
+        [ -d "$work/results/$variant" ] || continue
+        plots=()
+        [[ $1-$variant != disk-plain || -z ${PLOTS:-} ]] || plots=(--plots "$PLOTS")
+        [ "$variant" = plain ] || printf '\n### %s\n' "$variant"
+        "$bin/pcs-lab" hosting "$1" "$work/results/$variant" "${@:2}" "${plots[@]}"
     done
-    "$bin/pcs-lab" hosting fleet "$work/results/$1"-*.json
+}
+
+finish() {
+    restore_disks
+    [ -z "${KEEP:-}" ] || { mkdir -p "$KEEP" && cp -r "$work"/results "$work"/*.log "$KEEP"; }
 }
 
 largest_journal=$(for side in "${sides[@]:-}"; do journal_bytes "$side"; done | sort -n | tail -1)
 data_mib=$((pieces * 5744 / 51200 > 2000 ? pieces * 5744 / 51200 : 2000))
 [ "$part" != fleet ] || data_mib=$((data_mib + 5000))
 DISK_MIB=${DISK_MIB:-$((data_mib + (largest_journal >> 20)))}
+trap finish EXIT
 make_network
 make_disks
 mkdir "$work/results"
+touch "$work/results/records.json"
 cp "$bin/pcs-bench" "$work"
-[ -z "${KEEP:-}" ] || trap 'mkdir -p "$KEEP" && cp -r "$work"/results "$work"/*.log "$KEEP"' EXIT
-case $part in
-    fleet)
-        printf '### The first seconds\n'
-        many_guests first
-        printf '\n### The steady rate\n'
-        many_guests steady ;;
-    disk)
+case $part-${#sides[@]} in
+    fleet-0)
+        print_fleet first '### The first seconds'
+        print_fleet steady '\n### The steady rate' ;;
+    fleet-*)
+        compare_fleets
+        print_medians all "${sides[@]}" ;;
+    disk-*)
         [[ $systems != *ceph* ]] || prepare_ceph
         # shellcheck disable=SC2086 # a list
-        in_turns $systems
+        in_turns measure $systems
         # shellcheck disable=SC2086 # a list
-        "$bin/pcs-lab" hosting disk "$work/results" $systems ${PLOTS:+--plots "$PLOTS"} ;;
-    compare)
-        in_turns "${!sides[@]}"
-        "$bin/pcs-lab" hosting compare "$work/results" "${sides[@]}" ;;
+        print_tables disk $systems ;;
+    compare-*)
+        in_turns measure "${!sides[@]}"
+        print_tables compare "${sides[@]}"
+        ratios=$(print_medians ratios "${sides[@]}")
+        [ -z "$ratios" ] || printf '### Ratios to the plain rows\n%s\n' "$ratios" ;;
+    counts-*)
+        mount -t tracefs none /sys/kernel/tracing
+        in_turns count "${!sides[@]}"
+        print_medians all "${sides[@]}" ;;
 esac

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Sourced by hosting.sh: the rows of "One guest", as options of pcs-bench and of fio. pcs-lab finds a row by the title of its run.
-# The rows of a group share a disk, and each group gets a new cluster.
+# The rows of a group share a disk, and each group gets a new cluster. perf/variants.sh has the same rows under other conditions.
 # shellcheck disable=SC2154 # $rows, $seconds, $work
 
 groups="thin paced narrow wide large"
@@ -15,7 +15,7 @@ declare -A rows_of=(
 pieces=$((${GIB:-100} * 512))
 paced_rate=1000
 # A chunk server has adapted to a load after this many seconds.
-lead_in=3
+lead_in=${LEAD_IN:-3}
 
 all_rows() { for group in $groups; do echo -n "${rows_of[$group]} "; done; }
 
@@ -25,7 +25,7 @@ chosen() {
     for row in ${rows_of[$1]}; do [[ " $rows " != *" $row "* ]] || echo "$row"; done
 }
 
-# fleet_options GROUP JOURNAL_BYTES: sets $options.
+# fleet_options GROUP JOURNAL_BYTES [OPTION...]: sets $options. The given ones come before the loads of the rows.
 fleet_options() {
     local row journal=$2 size=$((pieces * 2))M is_warm=
     case $1 in
@@ -33,7 +33,7 @@ fleet_options() {
         wide) options=(--size "$size" --data $((pieces * 64))K --piece 64K) ;;
         *) options=(--size "$size" --data $((pieces * 4))K --piece 4K) ;;
     esac
-    options+=(--guests 1 --no-template --mix read --seconds 0.01 --no-pause)
+    options+=(--guests 1 --no-template --mix read --seconds 0.01 --no-pause "${@:3}")
     for row in $(chosen "$1"); do
         case $row in
             snapshot) add_load "$row" --depths 32 --after-snapshot "$pieces"K ;;
@@ -54,7 +54,7 @@ add_load() { options+=(--then "--title $*"); }
 # add_laps TITLE OPTION...: the journal goes round twice. Only the second lap counts, since it owes as much write-back at its start as at its end.
 add_laps() {
     local lap=(--mix write --depths 32 --at-least "$journal" --no-pause "${@:2}")
-    add_load warm-up "${lap[@]}" --seconds $lead_in
+    add_load warm-up "${lap[@]}" --seconds "$lead_in"
     add_load "$1" "${lap[@]}" --seconds "$seconds"
     is_warm=yes
 }
@@ -62,17 +62,17 @@ add_laps() {
 # add_slow_writes TITLE OPTION...: a lap of this load would take many minutes, so it follows two at full speed.
 add_slow_writes() {
     [ -n "$is_warm" ] || add_laps warm-up
-    add_load warm-up --mix write --no-pause --seconds $lead_in "${@:2}"
+    add_load warm-up --mix write --no-pause --seconds "$lead_in" "${@:2}"
     add_load "$1" --mix write --no-pause --seconds "$seconds" "${@:2}"
 }
 
-# write_log ROW FILE STRIDE_KIB: the requests of a row that fio's options can't describe, as a log for it to replay.
+# write_log ROW FILE STRIDE_KIB [COUNT]: the requests of a row that fio's options can't describe, as a log for it to replay.
 write_log() {
     printf 'fio version 2 iolog\n%s add\n%s open\n' "$2" "$2"
     if [[ $1 == snapshot* ]]; then
         seq 0 4 $((pieces - 1)) | shuf | sed 's/$/ 0/'
     else
-        awk -v row="$1" -v pieces="$pieces" -v count=$(((seconds + lead_in) * 200000)) 'BEGIN {
+        awk -v row="$1" -v pieces="$pieces" -v count="${4:-$(((seconds + lead_in) * 200000))}" 'BEGIN {
             while (count--) {
                 zone = rand()
                 place = row == "wide" ? rand() : zone < 0.5 ? 0.05 * rand() : zone < 0.8 ? 0.05 + 0.15 * rand() : 0.2 + 0.8 * rand()

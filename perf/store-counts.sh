@@ -28,7 +28,7 @@ start() {
 }
 finish() {
     stop
-    [ -z "$device" ] || { umount "$work/disk" || true; losetup -d "$device"; }
+    [ -z "$device" ] || { umount "$work/disk" || true; echo "write back" > "/sys/block/${device#/dev/}/queue/write_cache"; losetup -d "$device"; }
     cleanup
 }
 trap finish EXIT
