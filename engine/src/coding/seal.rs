@@ -34,6 +34,7 @@ pub(super) struct Seal {
     places: Vec<Place>,
     min_blocks: u32,
     must_beat_replicas: Option<u8>,
+    followers: u16,
     uses_reserve: bool,
     code: Code,
     /// Of one block until the chunk is listed.
@@ -50,8 +51,16 @@ pub(super) struct Seal {
 
 impl Seal {
     pub fn new(order: SealOrder) -> Option<Seal> {
-        let SealOrder { base, encoding, places, min_blocks, compression, must_beat_replicas, uses_reserve } =
-            order;
+        let SealOrder {
+            base,
+            encoding,
+            places,
+            min_blocks,
+            compression,
+            must_beat_replicas,
+            uses_reserve,
+            followers,
+        } = order;
         let is_valid = Encoding::ALL.contains(&encoding) && places.len() == encoding.fragments();
         (is_valid && (1..u64::MAX / 2).contains(&base.0)).then(|| Seal {
             base,
@@ -59,6 +68,7 @@ impl Seal {
             places,
             min_blocks,
             must_beat_replicas,
+            followers,
             uses_reserve,
             code: Code::new(encoding.data.into(), encoding.parity.into()),
             geometry: Geometry::new(encoding, 1).with_compression(compression),
@@ -118,7 +128,7 @@ impl Seal {
                 let geometry = Geometry::new(self.geometry.encoding, last + 1);
                 if self
                     .must_beat_replicas
-                    .is_some_and(|replicas| !saves_space(geometry, &self.held, replicas))
+                    .is_some_and(|replicas| !saves_space(geometry, &self.held, replicas, self.followers))
                 {
                     return Ok(Next::End(JobEnd::TooSmall));
                 }
@@ -300,11 +310,12 @@ impl Seal {
     }
 }
 
-/// Whether a base, with the header in each replica, saves a sixteenth of the replicas' space. The master thaws only a chunk that
-/// costs more than replicas, so small changes of its data can't send it to and fro.
-fn saves_space(geometry: Geometry, held: &BlockSet, replicas: u8) -> bool {
+/// Whether a base, with a header in each replica of the chunk and of its followers, saves a sixteenth of the replicas' space. The
+/// master thaws only a chunk that costs more than replicas, so small changes of its data can't send it to and fro.
+fn saves_space(geometry: Geometry, held: &BlockSet, replicas: u8, followers: u16) -> bool {
     let (replicas, data) = (u32::from(replicas), held.extents().filter(|blocks| *blocks != 0).count() as u32);
-    16 * (geometry.stored_extents(held) + replicas) <= 15 * replicas * data
+    let headers = replicas * (1 + u32::from(followers));
+    16 * (geometry.stored_extents(held) + headers) <= 15 * replicas * data
 }
 
 /// With holes up to `count` blocks.

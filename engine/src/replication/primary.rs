@@ -678,7 +678,10 @@ impl Primary {
         match body {
             Body::List(related_clones) => cx.store.list_extents(cx.io, ticket, chunk, related_clones),
             // A job of erasure coding decides by the holes what the chunk reads from its base.
-            _ if head.has(flags::NO_DATA) && conn == crate::coding::OWN => {
+            _ if head.has(flags::NO_DATA)
+                && conn == crate::coding::OWN
+                && !on(Mutant::JobsTrustLostPages) =>
+            {
                 cx.store.sums_with_holes(cx.io, ticket, chunk, blocks)
             }
             _ if head.has(flags::NO_DATA) => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),

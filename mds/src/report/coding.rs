@@ -52,7 +52,8 @@ fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId)
     // What one replica would hold without the base.
     let plain_bytes = data_bytes + overlay_bytes - replaced_in(sealed, link, state);
     let replicas = state.namespace().policy(view.file).map_or(view.policy.normal, |policy| policy.normal);
-    let taken_bytes = stored_bytes + overlay_bytes * u64::from(view.policy.normal);
+    let header_bytes = bytes(state.chunks().coded().has_own_header(view.chunk, link.base).into());
+    let taken_bytes = stored_bytes + (overlay_bytes + header_bytes) * u64::from(view.policy.normal);
     let saved_bytes = (plain_bytes * u64::from(replicas)) as i64 - taken_bytes as i64;
     CodingStat { coded: 1, data_bytes, stored_bytes, overlay_bytes, saved_bytes, ..none }
 }

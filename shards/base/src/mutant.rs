@@ -259,6 +259,8 @@ pub enum Mutant {
     ConvertOverWrites,
     /// Attaching discards blocks of the overlay without comparing them with the base.
     TrimUnequal,
+    /// A job of erasure coding takes the blocks of a lost map page for data.
+    JobsTrustLostPages,
     /// A rebase names the new base in the header before it has copied the blocks that differ there.
     NameBaseBeforeCopy,
     /// The old base is freed when the first chunk has left it, although its snapshots have not.

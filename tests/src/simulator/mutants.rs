@@ -228,6 +228,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (ThawSharesNothing, Quick, Scenario(jobs::snapshots_are_thawed), 1),
     (JobsReserveNothing, Quick, Scenario(jobs::thaws_do_not_fit), 1),
     (RebaseLacksReserve, Quick, Scenario(jobs::overlays_fill_the_cluster), 1),
+    (JobsTrustLostPages, Quick, Scenario(super::coding::thaw_meets_a_lost_map_page), 4),
     (ThawTrustsAllReplicas, Quick, Scenario(super::coding::replica_lacks_the_source), 1),
     (RebasesOnlyTrickle, Quick, Scenario(super::coding::overdue_rebase_gets_a_share), 1),
     (FreeOldBaseEarly, Quick, Scenario(super::coding::snapshots_are_rebased), 1),

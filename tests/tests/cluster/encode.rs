@@ -74,7 +74,8 @@ fn a_directory_is_encoded_shown_and_thawed() {
     let stored = number(&coding["stored_bytes"]);
     assert_eq!((&coding["coded"], &coding["data_bytes"]), (&json!(2), &json!(8 * MB)));
     assert!((12 * MB..13 * MB).contains(&stored), "{coding}");
-    assert_eq!(number(&coding["saved_bytes"]), 24 * MB - stored);
+    let headers = 2 * 3 * wire::extents::EXTENT_BYTES;
+    assert_eq!(number(&coding["saved_bytes"]), 24 * MB - stored - headers);
     assert_has(&c.admin(&["stat"]), &["\nErasure coding: 2 chunks coded; 8.0MB of data in 12."]);
     assert_has(&c.admin(&["stat", "-X"]), &["<coding>", "<coded>2</coded>"]);
     let told = c.admin(&["get-attr", "-p", "/d/e/image"]);

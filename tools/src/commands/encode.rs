@@ -63,10 +63,19 @@ impl Subject {
         }
         let Progress { encoding, pending, requested, .. } = self.progress;
         // No writer adds to the thaws of a file that is to be replicated.
-        match encoding.is_some() && self.finished_at.is_some_and(|at| at.elapsed() > SETTLES_WITHIN) {
+        match encoding.is_some() && self.is_settled() {
             true => 0,
             false => pending.max(requested),
         }
+    }
+
+    /// The master reports the failures only of requested chunks, and a request ends with a job that was under way.
+    fn has_unrequested_thaws(&self) -> bool {
+        self.is_settled() && self.chunks_left() > 0
+    }
+
+    fn is_settled(&self) -> bool {
+        self.finished_at.is_some_and(|at| at.elapsed() > SETTLES_WITHIN)
     }
 
     /// A file that was deleted has no chunks.
@@ -89,6 +98,7 @@ impl Subject {
         let why = self.progress.parsed_obstacle()?;
         let remedy = match why {
             Obstacle::NoRoomToThaw(_) => "Free some space, or set the former encoding again",
+            Obstacle::Failed(_) => return None, // Another try may succeed, and the other chunks go on.
             _ if encoding.is_none() || coded + small >= chunks => return None,
             Obstacle::Recovery => "See 'pstorage recovery'",
             Obstacle::Placement(_) => {
@@ -199,7 +209,7 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
         for subject in &mut open {
             let (file, term) = (subject.file, subject.progress.term);
             subject.ask(link, ask::CodingProgress { file })?;
-            if subject.progress.term != term {
+            if subject.progress.term != term || subject.has_unrequested_thaws() {
                 subject.ask(link, ask::Encode { file })?;
             }
             if subject.has_work() {
@@ -232,13 +242,17 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
         }
     }
     bar.finish_and_clear();
-    let Some(Subject { path, .. }) = subjects.iter().find(|subject| subject.failures > 0) else {
-        return Ok(());
-    };
     let chunks = plural(subjects.iter().map(|subject| subject.failures).sum::<u64>(), "chunk");
+    let Some(first) = subjects.iter_mut().find(|subject| subject.failures > 0) else { return Ok(()) };
+    // The master may have given up after it has last told the progress.
+    first.ask(link, ask::CodingProgress { file: first.file })?;
+    let why = match first.progress.parsed_obstacle() {
+        Some(Obstacle::Failed(why)) => format!("The cause: {why}"),
+        _ => first.obstacle().unwrap_or_else(|| "'check' and 'get-event' show why".into()),
+    };
     Err(format!(
-        "{chunks} can't be converted, the first in {path}; all others are done. 'check' and 'get-event' show why. \
-         Free some space if the servers have no room for the new fragments, or restore any lost blocks, and run encode again"
+        "{chunks} can't be converted, the first in {}; all others are done. {why}. Mend that, and run encode again",
+        first.path
     ))
 }
 
@@ -283,7 +297,7 @@ fn tell(context: &Context, arguments: &Arguments, kind: FileKind, subjects: &[Su
             small,
             "chunk stays",
             "chunks stay",
-            "replicated, with less data than mds.encode.min_size, or too thin for the code to save space.",
+            "replicated, with less data than mds.encode.min_size, or because the code would save no space.",
         ),
         (
             rewritten,

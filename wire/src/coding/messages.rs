@@ -107,6 +107,8 @@ pub struct SealOrder {
     pub must_beat_replicas: Option<u8>,
     /// The fragments may take from [the servers' reserve](crate::extents::reserved_extents).
     pub uses_reserve: bool,
+    /// The other chunks that will attach to the base. Their headers count for `must_beat_replicas`.
+    pub followers: u16,
 }
 
 impl SealOrder {
@@ -126,8 +128,17 @@ impl SealOrder {
 
     /// Without compression, and with no condition but the least data.
     pub fn plain(base: ChunkId, encoding: Encoding, places: Vec<Place>, min_blocks: u32) -> SealOrder {
-        let (compression, must_beat_replicas) = (None, None);
-        SealOrder { base, encoding, places, min_blocks, compression, must_beat_replicas, uses_reserve: false }
+        let (compression, must_beat_replicas, uses_reserve, followers) = (None, None, false, 0);
+        SealOrder {
+            base,
+            encoding,
+            places,
+            min_blocks,
+            compression,
+            must_beat_replicas,
+            uses_reserve,
+            followers,
+        }
     }
 }
 

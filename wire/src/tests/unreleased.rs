@@ -45,7 +45,7 @@ fn conversions() -> Vec<Sample> {
     let filler = &mut Filler::default();
     let plain = SealOrder::plain(filler.fill(), filler.fill(), filler.fill(), filler.fill());
     let (compression, must_beat_replicas) = (Some(Compression::Lz4), Some(3));
-    let order = SealOrder { compression, must_beat_replicas, uses_reserve: true, ..plain };
+    let order = SealOrder { compression, must_beat_replicas, uses_reserve: true, followers: 7, ..plain };
     let thaw = Conversion::ThawShared(Box::new(SharedThaw { placed: filler.fill(), source: filler.fill() }));
     let command = CodingCommand::Convert { job: 1, set: filler.fill(), conversion: thaw.clone() };
     let seal = Conversion::SealAsOrdered(Box::new(order));

@@ -94,8 +94,18 @@ impl Ancestry {
 
     /// The forks of a chunk, their forks, and so on.
     pub fn descendants_of(&self, chunk: ChunkId) -> impl Iterator<Item = ChunkId> {
-        let mut rest: Vec<ChunkId> = self.forks_of(chunk).collect();
-        std::iter::from_fn(move || rest.pop().inspect(|next| rest.extend(self.forks_of(*next))))
+        let mut rest = vec![self.forks_of(chunk)];
+        std::iter::from_fn(move || {
+            loop {
+                match rest.last_mut()?.next() {
+                    Some(fork) => {
+                        rest.push(self.forks_of(fork));
+                        return Some(fork);
+                    }
+                    None => _ = rest.pop(),
+                }
+            }
+        })
     }
 
     pub fn forks_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {

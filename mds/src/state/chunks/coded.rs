@@ -124,6 +124,11 @@ impl Coded {
         self.sources.get(&base).is_some_and(|source| chunk < *source)
     }
 
+    /// Whether a chunk has written the header that names its base. A later fork shares the header of its original.
+    pub fn has_own_header(&self, chunk: ChunkId, base: ChunkId) -> bool {
+        chunk < base
+    }
+
     /// The extents in which a coded chunk reads data, from its overlay or its base. `None` if they were not measured.
     pub fn data_extents_of(&self, chunk: ChunkId) -> Option<u32> {
         self.data_extents.get(&chunk).copied()

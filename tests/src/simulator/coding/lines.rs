@@ -2,7 +2,8 @@
 
 use super::rebases::{Disk, EXTENTS};
 use super::set_encoding;
-use crate::simulator::plan::Place;
+use crate::simulator::plan::{BadDisk, Place};
+use crate::simulator::stage::WRITE_BACK_MS;
 use engine::JobStep;
 use mds::state::queries;
 use shards::sim::CrashKind;
@@ -86,6 +87,26 @@ pub fn line_is_thawed(seed: u64) -> Result<(), String> {
         }
     }
     disk.check_end()
+}
+
+/// The primary of a thaw has lost the map page that tells which blocks its overlay lacks.
+pub fn thaw_meets_a_lost_map_page(seed: u64) -> Result<(), String> {
+    let mut disk = Disk::new(seed)?;
+    disk.write(0..EXTENTS, 1)?;
+    disk.cluster.set_up_encoding(0)?;
+    disk.cluster.coding_comes_to_rest()?;
+    disk.write([0], 2)?;
+    let cluster = &mut disk.cluster;
+    cluster.run_for(Duration::from_millis(WRITE_BACK_MS))?;
+    let primary = cluster.newest_state().and_then(|state| queries::all_chunks(state).next()?.primary());
+    let bad = cluster.cs.iter().position(|cs| Some(cs.id) == primary).ok_or("no primary")?;
+    cluster.shape.bad_disk = Some((bad, BadDisk::Decays));
+    cluster.crash(Place::Cs(bad), CrashKind::Process);
+    cluster.rot_maps();
+    cluster.start(Place::Cs(bad));
+    cluster.ask(set_encoding(None))?;
+    cluster.coding_comes_to_rest()?;
+    disk.verify()
 }
 
 /// A template with two replicas is thawed, and then its clone with three. The third has nothing to share.

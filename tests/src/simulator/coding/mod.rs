@@ -22,7 +22,9 @@ mod work;
 
 pub(super) use faults::Traps;
 pub use faults::{Strike, Trap, Victim};
-pub use lines::{LINE_SEEDS, clones_are_recoded, line_is_thawed, replica_lacks_the_source};
+pub use lines::{
+    LINE_SEEDS, clones_are_recoded, line_is_thawed, replica_lacks_the_source, thaw_meets_a_lost_map_page,
+};
 pub use plan::{Ending, Images, STEPS};
 pub use rebases::reports::{conversions_need_no_scan, trims_reach_a_new_master};
 pub use rebases::{REBASE_SEEDS, lost_base_is_left, overdue_rebase_gets_a_share, snapshots_are_rebased};

@@ -12,10 +12,11 @@ mod reports;
 use super::allowance::Allowances;
 use super::backlog::Backlog;
 use super::cost::{self, Verdict, min_blocks};
+use super::hindrance::Hindrance;
 use super::jobs::{Jobs, Task};
 use super::room::{self, Room};
 use super::spread::takers;
-use super::turns::{Recoding, Turn, Turns};
+use super::turns::{self, Recoding, Turn, Turns};
 use super::{World, is_whole, lack_of_domains, placed, places};
 use crate::master::chunks::placement::CsView;
 use crate::master::chunks::scan_budget::{ScanBudget, take_with_bases};
@@ -38,7 +39,7 @@ use wire::coding::{
 use wire::cs_api::CsCommand;
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, Epoch, Feature, FileId, Role, Sequence};
+use wire::{ChunkId, CsId, Epoch, Feature, FileId, Sequence};
 
 /// The scan reads no more chunks, whatever its budget, because it asks their primaries.
 const SCAN_PER_TICK: usize = 500;
@@ -65,8 +66,6 @@ const MAX_DOUBLINGS: u8 = 6;
 /// The event log tells of a chunk when so many of its jobs have failed in a row.
 const TELL_AT_FAILURES: u32 = 6;
 
-const NO_ROOM: &str = "too few chunk servers have room for its new base";
-const NOT_READABLE: &str = "it lacks a replica, or some of its blocks can't be read";
 const OTHER_BASE: &str = "its header names another base than the master";
 
 /// `encode --wait` gives up on a chunk after so many. They take 16 s, which is enough for a chunk server to restart.
@@ -347,28 +346,32 @@ impl Converter {
         oldest_on_base(chunk, state).filter(|head| self.hurried.contains(head))
     }
 
+    /// Why `pstorage encode` no longer waits for a chunk.
+    fn cause_of_failure(&self, chunk: ChunkId, jobs: &Jobs<'_>, state: &State) -> Option<String> {
+        if !self.hurried.contains(&chunk) {
+            let is_lost = has_lost_blocks(chunk, state)
+                && state.chunks().coded().base_link(chunk).is_none()
+                && matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_));
+            return is_lost.then(|| Hindrance::LostBlocks.to_string());
+        }
+        let cause = |chunk| jobs.cause_after(chunk, GIVE_UP_AT_FAILURES);
+        cause(chunk).or_else(|| cause(self.hurried_head(chunk, state)?)).map(String::from)
+    }
+
     /// See [`wire::coding::CodingReply::Failures`].
     pub fn failures(&self, file: FileId, jobs: &Jobs<'_>, state: &State) -> u64 {
         let mut failures = 0;
-        let mut base_policies = queries::BasePolicies::new(state);
         for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
-            if self.hurried.contains(&chunk) {
-                let of_head = self.hurried_head(chunk, state).map_or(0, |head| jobs.failures(head));
-                if jobs.failures(chunk).max(of_head) < GIVE_UP_AT_FAILURES {
-                    return 0;
-                }
-                failures += 1;
-            } else if state.chunks().losses().of(chunk).next().is_some()
-                && state.chunks().coded().base_link(chunk).is_none()
-                && matches!(base_policies.wish(chunk), Wish::Coded(_))
-            {
-                failures += 1;
+            match self.cause_of_failure(chunk, jobs, state) {
+                Some(_) => failures += 1,
+                None if self.hurried.contains(&chunk) => return 0,
+                None => {}
             }
         }
         failures
     }
 
-    pub fn progress(&self, file: FileId, servers: Servers<'_>) -> Result<Progress, Refusal> {
+    pub fn progress(&self, file: FileId, jobs: &Jobs<'_>, servers: Servers<'_>) -> Result<Progress, Refusal> {
         let (state, mut progress) = (servers.state, Progress::default());
         let policy = state.namespace().policy(file)?;
         if let Wish::Coded(encoding) = queries::wish_of_file(state, file) {
@@ -389,10 +392,14 @@ impl Converter {
                     || is_unwanted
                         && matches!(cost::verdict(&view, *link, *wish, false, state), Verdict::Thaw { .. })
             });
-            if let Some(full) =
-                to_thaw.and_then(|(link, _)| too_full_to_thaw(&view, link, |cs| views.get(&cs), state))
-            {
+            let bytes = to_thaw.map(|(link, _)| room::thaw_bytes(chunk, link, state));
+            if let Some(full) = bytes.and_then(|bytes| room::too_full(&view, bytes, |cs| views.get(&cs))) {
                 progress.obstacle = Some(Obstacle::NoRoomToThaw(full).to_string());
+            }
+            // The `encode` of release 0.9 would take the cause for a lack of servers, and not begin.
+            if progress.obstacle.is_none() && state.level().has(Feature::ThriftyCoding) {
+                let cause = self.cause_of_failure(chunk, jobs, state);
+                progress.obstacle = cause.map(|why| Obstacle::Failed(&why).to_string());
             }
             let is_small =
                 || is_unfit(&view, state) || self.seen.get(&chunk).is_some_and(|seen| seen.was_too_small);
@@ -494,16 +501,11 @@ impl Converter {
             jobs.propose(chunk, CodingOp::Sealed { chunk, base, sealed: None }, cx);
             return Outlook::Again;
         }
-        // `encode --wait` can't tell whether a rebase is due, and no obstacle names the reason.
-        if shard.is_none()
-            && self.hurried.contains(&chunk)
-            && task.as_ref().is_some_and(|task| task.order == Order::Measure)
-            && !jobs.is_paused(chunk, cx.now())
-        {
-            self.failed(chunk, Order::Measure, "its primary is down", jobs, cx);
+        if jobs.is_paused(chunk, cx.now()) {
+            return self.later(chunk, state);
         }
-        let Some(shard) = shard.filter(|_| !jobs.is_paused(chunk, cx.now())) else {
-            return self.later_unless_rebasing(chunk, state);
+        let Some(shard) = shard else {
+            return self.cannot_begin(&view, Hindrance::NoPrimary, world, jobs, cx);
         };
         let Some(task) = task else {
             return self.look_at_replicated(&view, shard.1, world, jobs, scheduler, cx);
@@ -517,7 +519,8 @@ impl Converter {
             Order::Attach | Order::Measure => self.verdict(&view, link, wish, cx),
             _ => Verdict::Keep,
         };
-        let is_too_full = || too_full_to_thaw(&view, link, |cs| world.view(cs), state).is_some();
+        let is_too_full =
+            || room::too_full(&view, room::thaw_bytes(chunk, link, state), |cs| world.view(cs)).is_some();
         let verdict = match verdict {
             Verdict::Thaw { is_outgrown: true } if is_too_full() => cost::gain_percent(&view, link, state)
                 .map_or(verdict, |gain_percent| Verdict::Rebase { gain_percent }),
@@ -534,7 +537,7 @@ impl Converter {
                 return self.start(&view, task, shard, world, jobs, scheduler, cx);
             }
             (_, Verdict::Thaw { is_outgrown }) => {
-                match self.begin_thaw(&view, link, shard.1, world, jobs, scheduler) {
+                match self.begin_thaw(&view, link, shard.1, world, jobs, scheduler, cx) {
                     Ok(_) => thaw_step(is_outgrown, state),
                     Err(outlook) => return outlook,
                 }
@@ -560,8 +563,8 @@ impl Converter {
                 match self.reseal(&view, link, encoding, Some(gain_percent), world, jobs, cx) {
                     Ok(step) => step,
                     // A base of which the chunk reads nothing is freed without a write.
-                    Err(NO_ROOM) if link.usage.base_blocks == 0 => thaw_step(true, state),
-                    Err(why) => return self.cannot_begin(&view, order, why, jobs, cx),
+                    Err(Hindrance::NoRoom) if link.usage.base_blocks == 0 => thaw_step(true, state),
+                    Err(why) => return self.cannot_begin(&view, why, world, jobs, cx),
                 }
             }
             (Order::Measure, _) if is_measured && self.hurried_head(chunk, state).is_some() => {
@@ -590,14 +593,15 @@ impl Converter {
         world: &World<'_>,
         jobs: &mut Jobs<'_>,
         scheduler: &Scheduler,
+        cx: &mut Context<'_>,
     ) -> Result<Option<ChunkId>, Outlook> {
         let (state, chunk) = (world.servers.state, view.chunk);
-        let source = self.await_turn(chunk, self.turns.of_thaw(view, link, jobs, state))?;
+        let turn = self.turns.of_thaw(view, link, world, jobs);
+        let source = self.await_turn(view, turn, world, jobs, cx)?;
         let bytes = room::thaw_bytes(chunk, link, state);
-        // A learner gets the source next, and can share nothing before.
-        let is_copied = source.is_some() && view.with_role(Role::Learner).next().is_some();
-        if is_copied || !room::replicas_fit(view, bytes, world, jobs) {
-            return Err(self.later(chunk));
+        let no_room = (!room::replicas_fit(view, bytes, world, jobs)).then_some(Hindrance::NoRoom);
+        if let Some(why) = Hindrance::of_thaw(view, link, source.is_some(), world).or(no_room) {
+            return Err(self.cannot_begin(view, why, world, jobs, cx));
         }
         // Until a thaw has begun, the administrator can take it back.
         if !may_convert(conn, world, scheduler) {
@@ -622,20 +626,22 @@ impl Converter {
         scheduler: &Scheduler,
         cx: &mut Context<'_>,
     ) -> Result<ChunkStep, Outlook> {
-        let recoding =
-            self.await_turn(view.chunk, self.turns.of_recoding(view, link, encoding, world, jobs))?;
+        let turn = self.turns.of_recoding(view, link, encoding, world, jobs);
+        let recoding = self.await_turn(view, turn, world, jobs, cx)?;
         if !may_convert(conn, world, scheduler) {
             return Err(Outlook::Again);
         }
+        if let Some(why) = Hindrance::of_seal(view, Some(link), world) {
+            return Err(self.cannot_begin(view, why, world, jobs, cx));
+        }
         let step = match recoding {
-            Recoding::Follow { .. } if !may_rebase(view, link, world) => Err(NOT_READABLE),
             Recoding::Follow { base, bytes, members }
                 if room::replicas_fit(view, bytes * members, world, jobs) =>
             {
                 room::reserve_on_replicas(view, bytes * members, jobs);
                 Ok(ChunkStep::Follow { base })
             }
-            Recoding::Follow { .. } => Err(NO_ROOM),
+            Recoding::Follow { .. } => Err(Hindrance::NoRoom),
             Recoding::Seal => {
                 let old = cx.state.chunks().coded().base(link.base).expect("a link keeps its base");
                 // More parity is not put off to spare the flash. Any other change ranks as a first seal.
@@ -644,36 +650,48 @@ impl Converter {
                 step.inspect(|_| self.turns.note_recoding(view.chunk, link.base))
             }
         };
-        step.map_err(|why| self.cannot_begin(view, Order::Measure, why, jobs, cx))
+        step.map_err(|why| self.cannot_begin(view, why, world, jobs, cx))
+    }
+
+    fn await_turn<T>(
+        &mut self,
+        view: &ChunkView,
+        turn: Turn<T>,
+        world: &World<'_>,
+        jobs: &mut Jobs<'_>,
+        cx: &mut Context<'_>,
+    ) -> Result<T, Outlook> {
+        match turn {
+            Turn::Now(how) => Ok(how),
+            Turn::After(first) => Err(self.wait_for(first, view.chunk, cx.state)),
+            Turn::Later => Err(self.later(view.chunk, cx.state)),
+            Turn::Hindered(why) => Err(self.cannot_begin(view, why, world, jobs, cx)),
+        }
     }
 
     /// The chunk that goes first is looked at soon, and as urgently as this one.
-    fn await_turn<T>(&mut self, chunk: ChunkId, turn: Turn<T>) -> Result<T, Outlook> {
-        match turn {
-            Turn::Now(how) => return Ok(how),
-            Turn::After(first) if self.hurried.contains(&chunk) => {
-                self.hurried.insert(first);
-                self.add(first);
-            }
-            Turn::After(first) => self.add(first),
-            Turn::Later => {}
+    fn wait_for(&mut self, first: ChunkId, chunk: ChunkId, state: &State) -> Outlook {
+        if self.hurried.contains(&chunk) {
+            self.hurried.insert(first);
         }
-        Err(self.later(chunk))
+        self.add(first);
+        self.later(chunk, state)
     }
 
-    /// `encode --wait` must hear of a job that is due and can't begin, unless that only waits for others.
+    /// `encode --wait` must hear of a job that is due and can't begin, unless that only waits for other work.
     fn cannot_begin(
         &mut self,
         view: &ChunkView,
-        order: Order,
-        why: &str,
+        why: Hindrance,
+        world: &World<'_>,
         jobs: &mut Jobs<'_>,
         cx: &mut Context<'_>,
     ) -> Outlook {
-        if self.hurried.contains(&view.chunk) && !self.room.is_contested(view, jobs) {
-            self.failed(view.chunk, order, why, jobs, cx);
+        let awaits_reserve = why == Hindrance::NoRoom && self.room.is_reserve_taken(view);
+        if self.hurried.contains(&view.chunk) && !awaits_reserve && !why.is_passing(view, world, jobs) {
+            self.failed(view.chunk, &why.to_string(), jobs, cx);
         }
-        self.later(view.chunk)
+        self.later(view.chunk, cx.state)
     }
 
     /// A seal takes its slot at once, and a thaw takes one for this tick.
@@ -736,6 +754,7 @@ impl Converter {
                     compression,
                     must_beat_replicas,
                     uses_reserve,
+                    followers: cost::followers(view, state).unwrap_or(u16::MAX),
                 }
                 .at_level(state.level())
             }
@@ -747,8 +766,12 @@ impl Converter {
             | Order::EndThaw
             | Order::Confirm => Conversion::Measure,
             // The replicas give their blocks up only to a base that has all its redundancy.
-            Order::Attach if !is_whole(link.base) => return self.later(chunk),
-            Order::Rebase(to) if !is_whole(to) => return self.later_unless_rebasing(chunk, state),
+            Order::Attach if !is_whole(link.base) => {
+                return self.cannot_begin(view, Hindrance::LacksFragment(link.base), world, jobs, cx);
+            }
+            Order::Rebase(to) if !is_whole(to) => {
+                return self.cannot_begin(view, Hindrance::LacksFragment(to), world, jobs, cx);
+            }
             Order::Attach => {
                 let unlinked = related_clones(chunk, state).filter(|other| coded.base_link(*other).is_none());
                 unlinked.for_each(|related_clone| self.add_begun(related_clone));
@@ -770,7 +793,7 @@ impl Converter {
                 }
                 Conversion::Rebase(Box::new(BaseChange { from: placed(link.base), to: placed(to), equal }))
             }
-            Order::Thaw => match self.begin_thaw(view, link, shard.1, world, jobs, scheduler) {
+            Order::Thaw => match self.begin_thaw(view, link, shard.1, world, jobs, scheduler, cx) {
                 Ok(Some(source)) => {
                     Conversion::ThawShared(Box::new(SharedThaw { placed: placed(link.base), source }))
                 }
@@ -834,22 +857,19 @@ impl Converter {
         world: &World<'_>,
         jobs: &mut Jobs<'_>,
         cx: &mut Context<'_>,
-    ) -> Result<ChunkStep, &'static str> {
-        if !may_rebase(view, link, world) {
-            return Err(NOT_READABLE);
+    ) -> Result<ChunkStep, Hindrance> {
+        if let Some(why) = Hindrance::of_seal(view, Some(link), world) {
+            return Err(why);
         }
-        let servers = self.place(view, encoding, gain_percent, world, jobs, cx).ok_or(NO_ROOM)?;
+        let servers = self.place(view, encoding, gain_percent, world, jobs, cx).ok_or(Hindrance::NoRoom)?;
         Ok(ChunkStep::Reseal { parity: encoding.parity, servers })
     }
 
-    /// The chunk can't go on now. The scan does not know that somebody waits for it.
-    fn later(&self, chunk: ChunkId) -> Outlook {
-        if self.hurried.contains(&chunk) { Outlook::Again } else { Outlook::Done }
-    }
-
-    /// While a chunk has two bases, `health` judges it by the old one. So its rebase must not wait for the scan.
-    fn later_unless_rebasing(&self, chunk: ChunkId, state: &State) -> Outlook {
-        if state.chunks().coded().next_base(chunk).is_some() { Outlook::Again } else { self.later(chunk) }
+    /// The chunk can't go on now. The scan does not know that somebody waits for it, and `health` judges a chunk with two bases
+    /// by the old one.
+    fn later(&self, chunk: ChunkId, state: &State) -> Outlook {
+        let is_pressing = self.hurried.contains(&chunk) || state.chunks().coded().next_base(chunk).is_some();
+        if is_pressing { Outlook::Again } else { Outlook::Done }
     }
 
     fn look_at_replicated(
@@ -862,39 +882,46 @@ impl Converter {
         cx: &mut Context<'_>,
     ) -> Outlook {
         let (state, chunk) = (cx.state, view.chunk);
-        let is_small = || {
-            is_unfit(view, state)
-                || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled) && !self.hurried.contains(&chunk)
-        };
-        let (Wish::Coded(encoding), false) = (queries::wish_of_chunk(state, chunk), is_small()) else {
+        // Each try would write fragments up to a lost block.
+        let is_ruled_out = is_unfit(view, state) || has_lost_blocks(chunk, state);
+        let (Wish::Coded(encoding), false) = (queries::wish_of_chunk(state, chunk), is_ruled_out) else {
             return Outlook::Done;
         };
-        if has_lost_blocks(chunk, state) {
-            return Outlook::Done; // Each try would write fragments up to the lost block.
+        let (shared, is_hurried) =
+            (base_of_related_clones(chunk, world.servers), self.hurried.contains(&chunk));
+        if shared.is_none() && (self.is_settled(chunk) && !is_hurried || !self.is_due(view, cx)) {
+            return Outlook::Done;
         }
-        if !is_healthy(view, world) {
-            return self.later(chunk);
+        if cost::replicas_to_beat(view, encoding, state).is_some() && cost::followers(view, state).is_none() {
+            self.note_too_small(chunk, true, cx.now());
+            return Outlook::Done;
         }
-        let shared = base_of_related_clones(chunk, world.servers);
-        let step = match shared.and_then(|base| Some((base, state.chunks().coded().base(base)?))) {
-            Some((base, record)) if world.is_whole(record) => ChunkStep::Share { base },
-            Some(_) => return self.later(chunk),
-            None if !self.is_due(view, cx) => return Outlook::Done,
+        self.seen.entry(chunk).and_modify(|seen| seen.is_settled = false); // The scan is to bring it back.
+        if let Some(why) = Hindrance::of_seal(view, None, world) {
+            return self.cannot_begin(view, why, world, jobs, cx);
+        }
+        let is_sealed_soon = |original: &ChunkView| {
+            !is_unfit(original, state)
+                && self.seen.get(&original.chunk).is_none_or(|seen| !seen.is_settled && !seen.was_too_small)
+                && (is_hurried || self.is_due(original, cx))
+        };
+        let first = turns::sealed_before(view, encoding, world, jobs).filter(is_sealed_soon);
+        let is_whole = |base| state.chunks().coded().base(base).is_some_and(|record| world.is_whole(record));
+        let step = match (shared, first) {
+            (Some(base), _) if is_whole(base) => ChunkStep::Share { base },
+            (Some(base), _) => {
+                return self.cannot_begin(view, Hindrance::LacksFragment(base), world, jobs, cx);
+            }
+            (None, Some(first)) => return self.wait_for(first.chunk, chunk, state),
             // A base of its own would store again what the two have in common.
-            None if related_clones(chunk, state).any(|related_clone| jobs.has_begun(related_clone)) => {
+            _ if related_clones(chunk, state).any(|related_clone| jobs.has_begun(related_clone)) => {
                 return Outlook::Again;
             }
-            None if !may_convert(conn, world, scheduler) => return Outlook::Again,
+            _ if !may_convert(conn, world, scheduler) => return Outlook::Again,
             // A first seal frees about as much as it writes.
-            None => match self.place(view, encoding, Some(100), world, jobs, cx) {
+            _ => match self.place(view, encoding, Some(100), world, jobs, cx) {
                 Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
-                // Its progress names a lack of servers as the obstacle.
-                None if self.hurried.contains(&chunk)
-                    && lack_of_domains(encoding, &view.policy, &takers(world.servers)).is_none() =>
-                {
-                    return self.cannot_begin(view, Order::Attach, NO_ROOM, jobs, cx);
-                }
-                None => return self.later(chunk),
+                None => return self.cannot_begin(view, Hindrance::NoRoom, world, jobs, cx),
             },
         };
         self.propose(view, step, conn, world, jobs, scheduler, cx);
@@ -919,6 +946,18 @@ impl Converter {
             || state.attr(view.file).is_ok_and(is_unchanged)
     }
 
+    /// The chunk is not worth a base, or with `is_first` false another base.
+    fn note_too_small(&mut self, chunk: ChunkId, is_first: bool, now: Timestamp) {
+        self.hurried.remove(&chunk);
+        // The last survey has come before, so any write since shows in the next one.
+        let sequence = self.seen.get(&chunk).and_then(|seen| seen.sequence);
+        let (is_settled, was_too_small, round) = (is_first, is_first, self.round);
+        self.seen.insert(
+            chunk,
+            Seen { sequence, since: now, is_settled, was_too_small, round, measured_at: None },
+        );
+    }
+
     pub fn ended(
         &mut self,
         chunk: ChunkId,
@@ -937,22 +976,7 @@ impl Converter {
                 Ok(Some(CodingOp::Sealed { chunk, base: id, sealed: Some((&base).into()) }))
             }
             (Order::Seal(base), JobEnd::TooSmall) => {
-                self.hurried.remove(&chunk);
-                // The last survey has come before the job, so any write since shows in the next one.
-                let sequence = self.seen.get(&chunk).and_then(|seen| seen.sequence);
-                let is_settled = base == task.link.base;
-                let since = cx.now();
-                self.seen.insert(
-                    chunk,
-                    Seen {
-                        sequence,
-                        since,
-                        is_settled,
-                        was_too_small: is_settled,
-                        round: self.round,
-                        measured_at: None,
-                    },
-                );
+                self.note_too_small(chunk, base == task.link.base, cx.now());
                 Ok(Some(CodingOp::Sealed { chunk, base, sealed: None }))
             }
             (_, JobEnd::Measured { base, usage }) => {
@@ -973,7 +997,7 @@ impl Converter {
                 }
                 op.into_iter().for_each(|op| _ = jobs.propose(chunk, op, cx));
             }
-            Err(why) => self.failed(chunk, task.order, &why, jobs, cx),
+            Err(why) => self.failed(chunk, &why, jobs, cx),
         }
     }
 
@@ -1027,7 +1051,7 @@ impl Converter {
             }
             // The chunk keeps the new base too, which may have what the old one has lost.
             (Order::CheckRebase(_), Some(base)) if base.id == link.base => {
-                return Err("too few fragments of its base are up".into());
+                return Err(Hindrance::BaseUnreadable.to_string());
             }
             (Order::EndThaw, Some(base)) if base.id == link.base && is_counted => {
                 ChunkStep::GiveUpThaw { usage, data_extents }
@@ -1055,28 +1079,18 @@ impl Converter {
         Ok(Some(CodingOp::Chunk { chunk, epoch, step }))
     }
 
-    fn failed(&mut self, chunk: ChunkId, order: Order, why: &str, jobs: &mut Jobs<'_>, cx: &mut Context<'_>) {
-        tracing::info!(chunk = chunk.0, ?order, why, "conversion_failed");
+    fn failed(&mut self, chunk: ChunkId, why: &str, jobs: &mut Jobs<'_>, cx: &mut Context<'_>) {
+        let stage = cx.state.chunks().coded().base_link(chunk).map(|link| link.stage);
+        tracing::info!(chunk = chunk.0, ?stage, why, "conversion_failed");
         self.seen.get_mut(&chunk).into_iter().for_each(|seen| seen.is_settled = false);
-        if let (TELL_AT_FAILURES, Some(view)) = (jobs.has_failed(chunk, cx.now()), cx.state.chunk(chunk)) {
-            let (path, verb) =
-                (cx.state.path_of(view.file), if order == Order::Thaw { "thawed" } else { "coded" });
+        if let (TELL_AT_FAILURES, Some(view)) = (jobs.has_failed(chunk, why, cx.now()), cx.state.chunk(chunk))
+        {
+            let path = cx.state.path_of(view.file);
+            let verb = if stage == Some(Stage::Thawing) { "thawed" } else { "coded" };
             let message = format!("Chunk {chunk} of {path} can't be {verb}, and is tried again: {why:.200}");
             cx.log_event("MDS", Severity::Warn, message);
         }
     }
-}
-
-/// The first server of a chunk that has no room for its thaw, even when all other work has ended.
-fn too_full_to_thaw<'a>(
-    view: &ChunkView,
-    link: Link,
-    server: impl Fn(CsId) -> Option<&'a CsView>,
-    state: &State,
-) -> Option<CsId> {
-    let bytes = room::thaw_bytes(view.chunk, link, state);
-    let is_full = |server: &CsView| server.total_bytes > 0 && !room::can_spare(server, bytes, 0);
-    view.in_sync().find(|cs| server(*cs).is_some_and(is_full))
 }
 
 /// The cost is that of a whole line, so all its members go.
@@ -1123,20 +1137,6 @@ fn is_change(
 
 pub(super) fn has_lost_blocks(chunk: ChunkId, state: &State) -> bool {
     state.chunks().losses().of(chunk).next().is_some()
-}
-
-/// Whether a chunk may get a new base.
-fn is_healthy(view: &ChunkView, world: &World<'_>) -> bool {
-    !view.lacks_minimum()
-        && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves())
-        && world.servers.phase().knows_files()
-}
-
-fn may_rebase(view: &ChunkView, link: Link, world: &World<'_>) -> bool {
-    let state = world.servers.state;
-    is_healthy(view, world)
-        && !has_lost_blocks(view.chunk, state)
-        && state.chunks().coded().base(link.base).is_some_and(|old| is_readable(old, world.servers))
 }
 
 pub(super) fn is_readable(record: &BaseRecord, servers: Servers<'_>) -> bool {
@@ -1192,7 +1192,7 @@ pub(super) fn related_clones(chunk: ChunkId, state: &State) -> impl Iterator<Ite
     state.chunks().families().related_clones(chunk).into_iter().flat_map(|side| side.take(REACH))
 }
 
-/// The nearest base of a related clone that a replicated chunk wants and can read, if it has not outgrown that or a later one.
+/// The base of the original, or else of the nearest related clone, that a replicated chunk wants and can read, if it has not outgrown that or a later one.
 fn base_of_related_clones(chunk: ChunkId, servers: Servers<'_>) -> Option<ChunkId> {
     let (state, coded) = (servers.state, servers.state.chunks().coded());
     let Wish::Coded(encoding) = queries::wish_of_chunk(state, chunk) else { return None };
@@ -1203,7 +1203,10 @@ fn base_of_related_clones(chunk: ChunkId, servers: Servers<'_>) -> Option<ChunkI
         Some(coded.next_base(related_clone).unwrap_or(link.base))
     };
     let suits = |record: &BaseRecord| record.encoding() == encoding && is_readable(record, servers);
-    related_clones(chunk, state)
+    let original = state.chunks().ancestry().original_of(chunk);
+    original
+        .into_iter()
+        .chain(related_clones(chunk, state))
         .filter_map(base_of)
         .find(|base| *base > coded.outgrown(chunk).base && coded.base(*base).is_some_and(suits))
 }

@@ -9,6 +9,10 @@ use wire::{ChunkId, Feature};
 
 /// A rebase must free at least one extent for so many that it writes. With 4+2 that is a twelfth of the chunk in its overlay.
 const WRITTEN_PER_FREED: u64 = 6;
+/// No line has more members.
+const MAX_HEADERS: usize = 257;
+/// The originals among which a chunk looks for the oldest that has most of its data.
+const MAX_ORIGINALS: usize = 16;
 
 /// What decides the cost of a [line](queries::Line), in extents.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +25,8 @@ struct Sizes {
     /// As [`replicas_to_beat`].
     must_beat_replicas: bool,
     members: u64,
+    /// The members that share their header with no older one.
+    headers: u64,
     /// The data of the present base, and all its fragments.
     base_data: u64,
     base_stored: u64,
@@ -73,12 +79,14 @@ impl Sizes {
     }
 
     /// Whether the line costs more than replicas, and no rebase changes that. Thin data does: it gets as much parity as full
-    /// rows, and each fragment has a table.
+    /// rows, and each fragment has a table. So does a small chunk with many forks, for their headers.
     fn is_dear(&self) -> bool {
         let Costs { now, rebased, replicated } = self.costs();
-        let least = if self.gain_percent().is_some() { rebased } else { now };
-        // Each replica of an overlay has a header.
-        self.must_beat_replicas && self.owns_base && least + self.replicas > replicated
+        let least = match self.gain_percent() {
+            Some(_) => rebased + self.replicas,
+            None => now + self.replicas * self.headers,
+        };
+        self.must_beat_replicas && self.owns_base && least > replicated
     }
 
     /// `is_young`: the base is not as old as `mds.encode.after`.
@@ -134,6 +142,26 @@ fn plain_replicas(view: &ChunkView, state: &State) -> u8 {
 pub(super) fn replicas_to_beat(view: &ChunkView, encoding: Encoding, state: &State) -> Option<u8> {
     let matters = min_blocks(state) > 0 && state.level().has(Feature::ThriftyCoding);
     Some(plain_replicas(view, state)).filter(|replicas| matters && *replicas > encoding.parity)
+}
+
+/// The original of a replicated chunk, if that has no complete base and holds most of the chunk's data. In doubt it does.
+pub(super) fn unsealed_original(chunk: ChunkId, state: &State) -> Option<ChunkId> {
+    let chunks = state.chunks();
+    let count = chunks.count_of(chunk).map(|stored| stored.count());
+    chunks.ancestry().original_of(chunk).filter(|original| {
+        count.is_none_or(|count| count.written <= count.held / 2)
+            && chunks.coded().base_link(*original).is_none_or(|link| link.stage == Stage::Sealing)
+    })
+}
+
+/// The other chunks that have to get a header before the replicas can give up this chunk's data. `None` if the headers alone
+/// would take as much space as that data can.
+pub(super) fn followers(view: &ChunkView, state: &State) -> Option<u16> {
+    let originals = std::iter::successors(Some(view.chunk), |chunk| unsealed_original(*chunk, state));
+    let oldest = originals.take(MAX_ORIGINALS).last()?;
+    let most = blocks_in_file(view, state).div_ceil(EXTENT_BLOCKS) as usize;
+    let followers = state.chunks().ancestry().descendants_of(oldest).take(most).count();
+    u16::try_from(followers).ok().filter(|_| followers < most)
 }
 
 /// Whether the files of a chunk ask for something that the base of its rebase does not give.
@@ -193,12 +221,14 @@ fn sizes_of(view: &ChunkView, link: Link, state: &State) -> Option<Sizes> {
     };
     let inherited = chunks.ancestry().original_of(head).and_then(overlay_of);
     let data = data_extents(head, link, sealed, state);
+    let users = coded.users_of(link.base).take(if inherited.is_none() { MAX_HEADERS } else { 0 });
     let at_best = Sizes {
         encoding,
         replicas: view.policy.normal.into(),
         plain_replicas: plain_replicas(view, state).into(),
         must_beat_replicas: replicas_to_beat(view, encoding, state).is_some(),
         members: 1,
+        headers: users.take_while(|user| coded.has_own_header(*user, link.base)).count().max(1) as u64,
         base_data: sealed.data_extents.into(),
         base_stored: sealed.stored_extents.into(),
         owns_base: inherited.is_none(),
@@ -250,6 +280,7 @@ mod tests {
         plain_replicas: 3,
         must_beat_replicas: true,
         members: 1,
+        headers: 1,
         base_data: 1024,
         base_stored: 1536,
         owns_base: true,

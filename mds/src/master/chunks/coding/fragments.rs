@@ -449,7 +449,7 @@ impl Rebuilder {
                 (moves || fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: false })
             }
             JobEnd::Incomplete if !moves || fragment.cs == NO_SERVER => {
-                jobs.has_failed(id, cx.now());
+                jobs.has_failed(id, "its rebuild has failed", cx.now());
                 if !record.fragments.iter().any(|fragment| fragment.is_damaged) {
                     cx.log_event("CS", Severity::Err, loss_text(base, cx.state));
                 }
@@ -457,7 +457,7 @@ impl Rebuilder {
             }
             end => {
                 tracing::info!(fragment = id.0, cs = on.0, ?end, "rebuild_failed");
-                let failures = jobs.has_failed(id, cx.now());
+                let failures = jobs.has_failed(id, "its rebuild has failed", cx.now());
                 match moves {
                     true => (failures % MAX_TRIES == 0).then_some(FragmentStep::Move { to: None }),
                     // It stays in doubt, under this master and the next, until a rebuild succeeds.

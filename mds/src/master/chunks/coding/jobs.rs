@@ -32,8 +32,8 @@ impl Task {
     }
 }
 
-/// Failures in a row, and the end of the pause.
-pub(super) type Pauses = BTreeMap<ChunkId, (u32, Timestamp)>;
+/// Failures in a row, the end of the pause, and the last cause.
+pub(super) type Pauses = BTreeMap<ChunkId, (u32, Timestamp, String)>;
 
 pub(super) struct Jobs<'a> {
     work: &'a mut WorkTable,
@@ -69,13 +69,29 @@ impl<'a> Jobs<'a> {
         self.work.reserved(cs)
     }
 
+    /// Whether work that may soon give it back has space on a server. A copy that stands still keeps its space.
+    pub fn may_release(&self, cs: CsId) -> bool {
+        self.reserved(cs) > 0
+            && !self.work.fills().any(|(_, fill)| fill.is_held_up && fill.learners.contains(&cs))
+    }
+
+    /// Whether the copy to the chunk's learners stands still.
+    pub fn is_held_up(&self, chunk: ChunkId) -> bool {
+        self.work.fill(chunk).is_some_and(|fill| fill.is_held_up)
+    }
+
     pub fn is_paused(&self, subject: ChunkId, now: Timestamp) -> bool {
-        self.failed.get(&subject).is_some_and(|(_, until)| now < *until)
+        self.failed.get(&subject).is_some_and(|(_, until, _)| now < *until)
     }
 
     /// How many jobs have failed in a row.
     pub fn failures(&self, subject: ChunkId) -> u32 {
-        self.failed.get(&subject).map_or(0, |(times, _)| *times)
+        self.failed.get(&subject).map_or(0, |(times, ..)| *times)
+    }
+
+    /// The last cause, if at least so many jobs have failed in a row.
+    pub fn cause_after(&self, subject: ChunkId, failures: u32) -> Option<&str> {
+        self.failed.get(&subject).filter(|(times, ..)| *times >= failures).map(|(.., why)| why.as_str())
     }
 
     /// Fragments that are being made on new servers.
@@ -126,7 +142,7 @@ impl<'a> Jobs<'a> {
                 self.work.begin_job(subject, Job::SealDue(conn));
             }
         }
-        self.failed.retain(|_, (_, until)| cx.now() < until.after(KEEP_FAILURES));
+        self.failed.retain(|_, (_, until, _)| cx.now() < until.after(KEEP_FAILURES));
     }
 
     /// Returns whether raft has taken it.
@@ -179,8 +195,9 @@ impl<'a> Jobs<'a> {
     }
 
     /// Returns how many jobs have failed in a row.
-    pub fn has_failed(&mut self, subject: ChunkId, now: Timestamp) -> u32 {
-        let (times, until) = self.failed.entry(subject).or_default();
+    pub fn has_failed(&mut self, subject: ChunkId, why: &str, now: Timestamp) -> u32 {
+        let (times, until, cause) = self.failed.entry(subject).or_default();
+        *cause = format!("{why:.200}");
         *until = now.after(FIRST_PAUSE * (1 << (*times).min(MAX_DOUBLINGS)));
         *times += 1;
         *times

@@ -8,7 +8,8 @@
 //! | `cost`, `allowance` | whether that pays; the bytes that it may write |
 //! | `backlog` | which rebases go first and faster when they fall behind |
 //! | `room` | which servers can spare the space that a job takes at its peak |
-//! | `turns` | which chunk of a base is thawed or changes its encoding first, so that the others can share its result |
+//! | `turns` | which of related chunks is sealed, thawed or changes its encoding first, so that the others can share its result |
+//! | `hindrance` | nothing: it says why a job can't begin, and whether that passes |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
 //! | `base_scan` | how far the scans for such fragments have come |
 //! | `balance` | the space that moves of fragments will free and take |
@@ -22,6 +23,7 @@ mod base_scan;
 mod chunks;
 mod cost;
 mod fragments;
+mod hindrance;
 mod jobs;
 pub mod needs;
 pub mod requests;

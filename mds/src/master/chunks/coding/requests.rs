@@ -21,7 +21,7 @@ pub fn answer(
             if matches!(request, CodingRequest::Encode { .. }) {
                 master.coding.converter.hurry(file, jobs, cx.state);
             }
-            let progress = master.coding.converter.progress(file, master.registry.servers(cx))?;
+            let progress = master.coding.converter.progress(file, jobs, master.registry.servers(cx))?;
             let space = master.report(cx).coding_stat_of(file);
             CodingReply::Progress(Progress { term: master.term(), space, ..progress })
         }

@@ -88,6 +88,16 @@ pub(super) fn can_spare(server: &CsView, bytes: u64, reserved_bytes: u64) -> boo
     bytes == 0 || server.room_for(Claim::Repair) >= bytes + reserved_bytes || on(Mutant::JobsReserveNothing)
 }
 
+/// The first server of a chunk that can't spare so many bytes, even when all other work has ended.
+pub(super) fn too_full<'a>(
+    view: &ChunkView,
+    bytes: u64,
+    server: impl Fn(CsId) -> Option<&'a CsView>,
+) -> Option<CsId> {
+    let is_full = |server: &CsView| server.total_bytes > 0 && !can_spare(server, bytes, 0);
+    view.in_sync().find(|cs| server(*cs).is_some_and(is_full))
+}
+
 /// Whether all replicas of a chunk can grow by so many bytes. What the chunk itself has reserved before is released.
 pub(super) fn replicas_fit(view: &ChunkView, bytes: u64, world: &World<'_>, jobs: &mut Jobs<'_>) -> bool {
     reserve_on_replicas(view, 0, jobs);
@@ -161,9 +171,9 @@ impl Room {
         self.in_reserve.values().any(|(user, _)| *user == chunk)
     }
 
-    /// Whether other work has space on a chunk's servers that it may soon give back.
-    pub fn is_contested(&self, view: &ChunkView, jobs: &Jobs<'_>) -> bool {
-        view.in_sync().any(|cs| jobs.reserved(cs) > 0 || self.in_reserve.contains_key(&cs))
+    /// Whether another chunk's new base may be in the reserve of one of this chunk's servers.
+    pub fn is_reserve_taken(&self, view: &ChunkView) -> bool {
+        view.in_sync().any(|cs| self.in_reserve.contains_key(&cs))
     }
 
     /// A quarter of the reserve stays for the writes that other replicas have already.

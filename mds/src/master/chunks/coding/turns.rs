@@ -1,9 +1,10 @@
-//! The order in which the chunks of one base leave it, for replicas or for another encoding, so that they go on sharing: one
-//! chunk copies the data, and the others take it from there.
+//! The order in which related chunks are sealed, or leave their base for replicas or for another encoding, so that they go on
+//! sharing: one chunk copies the data, and the others take it from there.
 
 use super::cost::{self, Verdict};
+use super::hindrance::Hindrance;
 use super::jobs::Jobs;
-use super::{World, has_lost_blocks, is_readable, related_clones};
+use super::{World, has_lost_blocks, is_readable, related_clones, room};
 use crate::state::{ChunkView, Link, Stage, State, Wish, queries};
 use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
@@ -20,8 +21,9 @@ pub(super) enum Turn<T> {
     Now(T),
     /// This chunk goes first.
     After(ChunkId),
-    /// The new base is not complete, or lacks a fragment.
+    /// The new base is being sealed.
     Later,
+    Hindered(Hindrance),
 }
 
 pub(super) enum Recoding {
@@ -40,8 +42,43 @@ pub(super) struct Turns {
     last_recoded: BTreeMap<ChunkId, ChunkId>,
 }
 
-fn is_worth_waiting_for(chunk: ChunkId, jobs: &Jobs<'_>, state: &State) -> bool {
-    jobs.failures(chunk) < AWAITED_FAILURES && !has_lost_blocks(chunk, state)
+fn is_worth_waiting_for(
+    other: &ChunkView,
+    hindrance: Option<Hindrance>,
+    world: &World<'_>,
+    jobs: &Jobs<'_>,
+) -> bool {
+    jobs.failures(other.chunk) < AWAITED_FAILURES
+        && !has_lost_blocks(other.chunk, world.servers.state)
+        && (jobs.has_begun(other.chunk) || hindrance.is_none_or(|why| why.is_passing(other, world, jobs)))
+}
+
+/// Whether another chunk wants a base in this encoding on the same kind of servers, and can get it.
+fn can_seal_first(
+    other: &ChunkView,
+    view: &ChunkView,
+    encoding: Encoding,
+    world: &World<'_>,
+    jobs: &Jobs<'_>,
+) -> bool {
+    let state = world.servers.state;
+    let hindrance = Hindrance::of_seal(other, state.chunks().coded().base_link(other.chunk), world);
+    (other.policy.tier, other.policy.domain) == (view.policy.tier, view.policy.domain)
+        && queries::wish_of_chunk(state, other.chunk) == Wish::Coded(encoding)
+        && is_worth_waiting_for(other, hindrance, world, jobs)
+}
+
+/// The original that is to get its first base before a fork does. A base of the fork would leave the fork's changes in the
+/// overlays of all the others.
+pub(super) fn sealed_before(
+    view: &ChunkView,
+    encoding: Encoding,
+    world: &World<'_>,
+    jobs: &Jobs<'_>,
+) -> Option<ChunkView> {
+    let state = world.servers.state;
+    let original = state.chunk(cost::unsealed_original(view.chunk, state)?)?;
+    can_seal_first(&original, view, encoding, world, jobs).then_some(original)
 }
 
 impl Turns {
@@ -56,9 +93,10 @@ impl Turns {
         &self,
         view: &ChunkView,
         link: Link,
+        world: &World<'_>,
         jobs: &Jobs<'_>,
-        state: &State,
     ) -> Turn<Option<ChunkId>> {
+        let state = world.servers.state;
         let (chunks, coded, chunk) = (state.chunks(), state.chunks().coded(), view.chunk);
         let first = self.first_thawed.get(&link.base).copied();
         if first == Some(chunk) || !state.level().has(Feature::ThriftyCoding) || on(Mutant::ThawSharesNothing)
@@ -66,15 +104,13 @@ impl Turns {
             return Turn::Now(None);
         }
         let is_thawed_soon = |other: &ChunkId| {
-            let Some(theirs) = coded.base_link(*other).filter(|theirs| theirs.base == link.base) else {
-                return false;
-            };
-            let wish = queries::wish_of_chunk(state, *other);
-            let is_due =
-                |view| matches!(cost::verdict(&view, theirs, wish, false, state), Verdict::Thaw { .. });
-            let is_unwanted =
-                cost::is_unwanted(theirs, wish, state) && state.chunk(*other).is_some_and(is_due);
-            (theirs.stage == Stage::Thawing || is_unwanted) && is_worth_waiting_for(*other, jobs, state)
+            let theirs = coded.base_link(*other).filter(|theirs| theirs.base == link.base);
+            let Some((theirs, other)) = theirs.zip(state.chunk(*other)) else { return false };
+            let wish = queries::wish_of_chunk(state, other.chunk);
+            let is_unwanted = cost::is_unwanted(theirs, wish, state)
+                && matches!(cost::verdict(&other, theirs, wish, false, state), Verdict::Thaw { .. });
+            (theirs.stage == Stage::Thawing || is_unwanted)
+                && is_worth_waiting_for(&other, Hindrance::of_thaw(&other, theirs, true, world), world, jobs)
         };
         let original = chunks.ancestry().original_of(chunk);
         if let Some(original) = original.filter(is_thawed_soon) {
@@ -107,28 +143,34 @@ impl Turns {
     ) -> Turn<Recoding> {
         let (state, chunk) = (world.servers.state, view.chunk);
         let (chunks, coded) = (state.chunks(), state.chunks().coded());
-        // A chunk that precedes the base has old data in its overlay, which no other chunk wants.
+        let successors = || coded.successors_of(link.base).filter(|(_, to, _)| to.encoding() == encoding);
+        let members_of = |head| queries::line_of(state.namespace(), chunks, head).members.len() as u64;
         let can_lead = |other: &ChunkId| {
-            coded
-                .base_link(*other)
-                .is_some_and(|theirs| theirs.base == link.base && theirs.stage == Stage::Coded)
-                && coded.next_base(*other).is_none()
-                && !coded.precedes_base(*other, link.base)
-                && queries::wish_of_chunk(state, *other) == Wish::Coded(encoding)
-                && is_worth_waiting_for(*other, jobs, state)
+            let theirs = coded.base_link(*other).filter(|theirs| theirs.base == link.base);
+            let Some((theirs, other)) = theirs.zip(state.chunk(*other)) else { return false };
+            let has_room_to_follow = |extents: u32| {
+                let bytes = u64::from(extents) * EXTENT_BYTES * members_of(other.chunk);
+                room::too_full(&other, bytes, |cs| world.view(cs)).is_none()
+            };
+            // A chunk that precedes the base has old data in its overlay, which no other chunk wants.
+            !coded.precedes_base(other.chunk, link.base)
+                && coded.next_base(other.chunk).is_none()
+                && can_seal_first(&other, view, encoding, world, jobs)
+                && cost::verdict(&other, theirs, Wish::Coded(encoding), false, state)
+                    == Verdict::Recode(encoding)
+                && successors().all(|(.., extents)| has_room_to_follow(extents))
         };
         if let Some(original) = chunks.ancestry().original_of(chunk).filter(can_lead) {
             return Turn::After(original);
         }
-        let members = queries::line_of(state.namespace(), chunks, chunk).members.len() as u64;
-        for (base, record, extents) in
-            coded.successors_of(link.base).filter(|(_, to, _)| to.encoding() == encoding)
-        {
+        let members = members_of(chunk);
+        for (base, record, extents) in successors() {
             let Some(sealed) = &record.sealed else { return Turn::Later };
             let copies = members * u64::from(view.policy.normal) * u64::from(extents);
             if copies < sealed.stored_extents.into() && is_readable(record, world.servers) {
                 let follow = Recoding::Follow { base, bytes: u64::from(extents) * EXTENT_BYTES, members };
-                return if world.is_whole(record) { Turn::Now(follow) } else { Turn::Later };
+                let lack = Turn::Hindered(Hindrance::LacksFragment(base));
+                return if world.is_whole(record) { Turn::Now(follow) } else { lack };
             }
         }
         let is_proposed = |other: &ChunkId| *other != chunk && jobs.has_begun(*other);

@@ -111,7 +111,7 @@ impl Converter {
         self.todo.chunks.contains(&chunk) || self.begun.chunks.contains(&chunk)
     }
 
-    fn is_settled(&self, chunk: ChunkId) -> bool {
+    pub(super) fn is_settled(&self, chunk: ChunkId) -> bool {
         self.seen.get(&chunk).is_some_and(|seen| seen.is_settled)
     }
 
