@@ -188,3 +188,18 @@ fn extents_are_listed_and_taken_although_the_map_pages_exceed_the_cache() {
     let ticket = b.share(3, offer, 2);
     assert_eq!(marked(&b.listing_of(ticket)).len(), PAGES as usize);
 }
+
+/// A thaw joins extents long after the fork, so a younger clone that is behind may have older contents there.
+#[test]
+fn a_younger_clone_that_is_behind_is_not_trusted_if_either_chunk_was_coded() {
+    for coded in [2, 3] {
+        let is_behind = |b: &mut Bench, offer: &mut Listing| {
+            b.next += 1;
+            b.store.set_epoch(&mut b.io, Ticket(b.next), ChunkId(coded), Epoch::FIRST_OF_OVERLAYS);
+            b.ok(b.next);
+            offer.related_clones[0].sequence = Sequence(5);
+            offer.extents.iter_mut().for_each(|extent| extent.is_shared = true);
+        };
+        assert_eq!(taken_of_younger(&is_behind, &|_| {}), [0; 0], "chunk {coded}");
+    }
+}
