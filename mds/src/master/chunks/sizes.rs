@@ -121,7 +121,7 @@ impl<'a> Sizes<'a> {
         match chunks.ancestry().original_of(chunk) {
             Some(original) if self.holds(original) && Size::of(chunk, self.state).is_some() => size.own_bytes,
             // The nearest related clone before it brings what they have in common.
-            _ if self.related_clones(chunk, 0).next().is_none() => size.held_bytes,
+            _ if self.related_clones(chunk, Side::Before).next().is_none() => size.held_bytes,
             _ => self.unshared_part(chunk, size),
         }
     }
@@ -163,10 +163,11 @@ impl<'a> Sizes<'a> {
     pub fn freed(&self, chunks: &[ChunkId]) -> u64 {
         let moved = BTreeSet::from_iter(chunks.iter().copied());
         let (Some(&first), Some(&last)) = (chunks.first(), chunks.last()) else { return 0 };
-        let mut near = self.related_clones(first, 0).chain(self.related_clones(first, 1));
+        let mut near =
+            self.related_clones(first, Side::Before).chain(self.related_clones(first, Side::After));
         let leaves_some = !queries::knows_related_clones(self.state, first)
             || near.any(|other| !moved.contains(&other))
-            || self.related_clones(last, 1).any(|other| !moved.contains(&other));
+            || self.related_clones(last, Side::After).any(|other| !moved.contains(&other));
         if !leaves_some {
             return self.taken(chunks, None).iter().sum();
         }
@@ -202,9 +203,20 @@ impl<'a> Sizes<'a> {
         self.state.chunks().ancestry().forks_of(original).take(REACH)
     }
 
-    /// Those on this server, before the chunk (0) or after it (1).
-    fn related_clones(&self, chunk: ChunkId, side: usize) -> impl Iterator<Item = ChunkId> {
-        let sides = self.state.chunks().families().related_clones(chunk).into_iter();
-        sides.skip(side).take(1).flatten().take(REACH).filter(|other| self.holds(*other))
+    /// Those on this server, the nearest first.
+    fn related_clones(&self, chunk: ChunkId, side: Side) -> impl Iterator<Item = ChunkId> {
+        let [before, after] = self.state.chunks().families().related_clones(chunk);
+        let others = match side {
+            Side::Before => before,
+            Side::After => after,
+        };
+        others.take(REACH).filter(|other| self.holds(*other))
     }
+}
+
+/// Of a chunk in the list of its family.
+#[derive(Clone, Copy)]
+enum Side {
+    Before,
+    After,
 }
