@@ -113,7 +113,7 @@ impl Complaints<'_> {
             }
         }
         if changes.is_empty() && reason == Reason::Full {
-            chunks.iter().for_each(|report| self.repair.member_lacks_space(report.chunk, report.epoch));
+            chunks.iter().for_each(|report| self.repair.member_lacks_space(report.chunk, report.epoch, now));
         }
         // A suspect that must stay is reported again and again: marked each time, it would never get repairs again.
         for &cs in suspects.iter().filter(|_| !changes.is_empty()) {

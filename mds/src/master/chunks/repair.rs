@@ -230,10 +230,10 @@ impl Repair {
         self.full_targets.note(view, learner, now);
     }
 
-    /// A replica that the set needs has no space for a write that the others hold. Until it has, no learner is filled.
-    pub fn member_lacks_space(&mut self, chunk: ChunkId, epoch: Epoch) {
+    /// A replica that the set needs has no space for a write that the others hold. No learner is filled until that is undone.
+    pub fn member_lacks_space(&mut self, chunk: ChunkId, epoch: Epoch, now: Timestamp) {
         if self.work.fill(chunk).is_some_and(|fill| fill.epoch == epoch) {
-            self.work.free_slots(chunk);
+            self.work.note_lack_of_space(chunk, now);
         }
     }
 
@@ -440,7 +440,7 @@ impl Repair {
         for change in self.space.step(world, &self.work) {
             self.work.propose(change, Reason::Duplicate, None);
         }
-        self.occupy(scheduler);
+        self.occupy(scheduler, world.now);
         self.hand_out_slots(world, scheduler, random);
         self.senders.step(&mut self.work, &|cs| has_failed(&self.unfilled, cs, world.now), world);
         self.rebalance(world, scheduler, random);
@@ -519,8 +519,8 @@ impl Repair {
     }
 
     /// Tells the scheduler of the copies that run or are about to.
-    fn occupy(&self, scheduler: &mut Scheduler) {
-        for (_, fill) in self.work.fills().filter(|(_, fill)| !fill.is_held_up) {
+    fn occupy(&self, scheduler: &mut Scheduler, now: Timestamp) {
+        for (_, fill) in self.work.fills().filter(|(_, fill)| !fill.stands_still(now)) {
             scheduler.take(fill.priority, Some(fill.source), &fill.learners);
         }
         for slots in self.work.proposals().filter_map(|(.., slots)| slots) {
@@ -531,7 +531,7 @@ impl Repair {
     fn busy_families(&self, world: &World<'_>) -> Busy {
         let mut busy = Busy::default();
         for (chunk, fill) in self.work.fills() {
-            if !fill.is_held_up && world.now.since(fill.began) < families::MAX_COPY {
+            if !fill.stands_still(world.now) && world.now.since(fill.began) < families::MAX_COPY {
                 busy.add(chunk, fill.priority, world.state);
             }
         }
@@ -992,7 +992,18 @@ impl Repair {
             };
             self.work.begin_fill(
                 chunk,
-                Fill { source, learners, priority, epoch, conn, began, told_at: now, is_held_up, catches_up },
+                Fill {
+                    source,
+                    learners,
+                    priority,
+                    epoch,
+                    conn,
+                    began,
+                    told_at: now,
+                    is_held_up,
+                    lacked_space_at: None,
+                    catches_up,
+                },
             );
         }
     }

@@ -21,6 +21,7 @@ use reservations::Reservations;
 use roaring::RoaringTreemap;
 use shards::{ConnId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId};
 
 /// Why a chunk is to change.
@@ -72,10 +73,22 @@ pub struct Fill {
     pub conn: ConnId,
     pub began: Timestamp,
     pub told_at: Timestamp,
-    /// The primary waits for a replica that has blocks which it can't read, or for space on one. Others use the slots meanwhile.
+    /// The primary waits for a replica that has blocks which it can't read.
     pub is_held_up: bool,
+    /// When the primary last complained that a replica which the set needs has no space.
+    pub lacked_space_at: Option<Timestamp>,
     /// A learner was in sync before, and gets only what it has missed.
     pub catches_up: bool,
+}
+
+impl Fill {
+    /// A primary that waits for space complains every second, and does not say when it goes on.
+    const COMPLAINT_HOLDS: Duration = Duration::from_secs(3);
+
+    /// While it does, others use its slots.
+    pub fn stands_still(&self, now: Timestamp) -> bool {
+        self.is_held_up || self.lacked_space_at.is_some_and(|at| now.since(at) < Fill::COMPLAINT_HOLDS)
+    }
 }
 
 /// What is being done with the replicas of a chunk.
@@ -285,11 +298,10 @@ impl WorkTable {
         });
     }
 
-    /// The chunk's copy stands still for another reason than damage.
-    pub fn free_slots(&mut self, chunk: ChunkId) {
+    pub fn note_lack_of_space(&mut self, chunk: ChunkId, now: Timestamp) {
         self.update(chunk, |entry| {
             if let Some(Step::Copying(fill)) = &mut entry.step {
-                fill.is_held_up = true;
+                fill.lacked_space_at = Some(now);
             }
         });
     }

@@ -36,6 +36,7 @@ fn fill(work: &mut WorkTable) {
         began: Timestamp(0),
         told_at: Timestamp(0),
         is_held_up: false,
+        lacked_space_at: None,
         catches_up: false,
     };
     work.begin_fill(CHUNK, fill);

@@ -1,4 +1,4 @@
-//! Chunks whose last in-sync replica can't read a block that every copy needs.
+//! Copies that stand still: the last in-sync replica can't read a block, or a member has no space.
 
 use super::*;
 use crate::state::queries;
@@ -73,4 +73,29 @@ fn a_learner_that_has_joined_ends_the_preference() {
     change(&mut b, SetAction::Joined { cs: cs[1] });
     b.iterations(2);
     assert!(b.views().iter().all(|view| !b.repair.work.is_held_up(view.chunk)));
+}
+
+#[test]
+fn a_copy_leaves_its_slot_to_others_only_while_a_member_lacks_space() {
+    let mut b = Bench::new();
+    let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
+    b.set(ROOT, "replicas", "2:1");
+    b.file("disk", &vec![vec![cs[0]]; 3]);
+    b.limits = Limits { from_shard: 1, to_server: 16, moves: 1 };
+    b.fill_iterations = u32::MAX;
+    let copied = |b: &Bench| Vec::from_iter(b.views().into_iter().filter(|view| view.replicas.len() > 1));
+    b.run_until(100, |b| copied(b).len() == 1);
+    b.iterations(5);
+    let first = copied(&b).remove(0);
+    b.repair.member_lacks_space(first.chunk, first.epoch, b.now);
+    assert!(!b.repair.work.is_held_up(first.chunk), "no block is damaged");
+    b.run_until(100, |b| copied(b).len() == 2);
+
+    // The primary has not complained again, so the first copy runs when the second ends.
+    b.iterations(250);
+    let second = copied(&b).into_iter().find(|view| view.chunk != first.chunk).unwrap();
+    let action = SetAction::Joined { cs: second.with_role(Role::Learner).next().unwrap() };
+    b.change(vec![SetChange { chunk: second.chunk, epoch: second.epoch, action }]);
+    b.iterations(100);
+    assert_eq!(copied(&b).len(), 2, "the third waits for the slot");
 }
