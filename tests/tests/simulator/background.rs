@@ -25,7 +25,7 @@ fn each_check_of_the_jobs_can_fail() {
     for (mutant, name, expected) in [
         ("balance-by-mean-size", "thin-disks-come-to-rest", "do not come to rest"),
         ("recode-by-thaw", "encoding-changes-beside-a-guest", "copy more than is needed"),
-        ("recode-by-thaw", "encoding-changes-beside-a-guest", "take more space than is needed"),
+        ("thaw-shares-nothing", "snapshots-are-thawed", "take more space than is needed"),
         ("jobs-reserve-nothing", "thaws-do-not-fit", "because jobs had filled"),
     ] {
         let (_, scenario) = scenarios::ALL.iter().find(|(of, _)| *of == name).expect(name);

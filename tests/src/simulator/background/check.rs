@@ -4,7 +4,7 @@
 //! |---|---|
 //! | rest | Within [`REST_WITHIN`] no job is unfinished, and then nothing is copied and no chunk changes for a while. |
 //! | bytes | The jobs have copied at most [`STOPS`] times what the run [needs](super::needs). |
-//! | peak | The servers have never held more than at the beginning, and what the run needs, with the stops of replicas. |
+//! | peak | The servers have never held more than at the beginning, and what the run needs. |
 //! | guests | A guest is refused for lack of space only if a server would be full without what jobs take for a time. |
 
 use super::needs::Needs;
@@ -285,8 +285,7 @@ impl Cluster {
         );
         let faults = [
             self.jobs.refusal.as_ref().and_then(|refusal| self.blame_for(refusal, true)),
-            (*peak > before + needs.space_bytes() + (STOPS - 1) * needs.moves)
-                .then(|| "the jobs take more space than is needed".into()),
+            (*peak > before + needs.space_bytes()).then(|| "the jobs take more space than is needed".into()),
             (copied > STOPS * needs.copy_bytes()).then(|| "the jobs copy more than is needed".into()),
         ];
         let faults: Vec<String> = faults.into_iter().flatten().collect();

@@ -64,10 +64,6 @@ impl Chunk {
     fn bytes(&self) -> u64 {
         (self.extents + u64::from(self.place.base.is_some())) * EXTENT_BYTES
     }
-
-    fn moved_bytes(&self) -> u64 {
-        self.bytes() * self.place.servers().filter(|cs| !self.had.contains(cs)).count() as u64
-    }
 }
 
 struct Base {
@@ -97,8 +93,6 @@ pub struct Needs {
     touched: BTreeMap<ChunkId, Touch>,
     /// By the first sentence of the rule, and for faults.
     pub copies: u64,
-    /// The part of them that is replicas on new servers.
-    pub moves: u64,
     /// The space that guests may have taken on each server, and what they have freed on all.
     pub written: BTreeMap<CsId, u64>,
     pub freed: u64,
@@ -129,7 +123,7 @@ impl Needs {
 
     /// The figures begin again at 0.
     pub fn reset(&mut self) {
-        (self.copies, self.moves, self.freed) = (0, 0, 0);
+        (self.copies, self.freed) = (0, 0);
         self.written.clear();
         self.contents.values_mut().for_each(|contents| contents.counted.clear());
     }
@@ -193,8 +187,8 @@ impl Needs {
             }
         }
         for (_, chunk) in self.chunks.extract_if(.., |id, _| !state.chunks().contains(*id)) {
-            self.copies += chunk.moved_bytes();
-            self.moves += chunk.moved_bytes();
+            let new_replicas = chunk.place.servers().filter(|cs| !chunk.had.contains(cs)).count();
+            self.copies += chunk.bytes() * new_replicas as u64;
             self.freed += chunk.bytes() * chunk.place.servers().count() as u64;
             changed_bases.extend(chunk.place.bases());
             has_changed = true;
@@ -274,8 +268,8 @@ impl Needs {
         let mut thawed = BTreeSet::new();
         for (id, chunk) in &mut self.chunks {
             let (place, writers) = (&chunk.place, &self.contents[id].writers);
-            self.copies += chunk.moved_bytes();
-            self.moves += chunk.moved_bytes();
+            self.copies +=
+                chunk.bytes() * place.servers().filter(|cs| !chunk.had.contains(cs)).count() as u64;
             let is_thawing = place.base.is_some_and(|(_, stage)| stage == Stage::Thawing);
             if is_thawing || chunk.had_base && !place.reads_a_base() {
                 let disk = &chunk.disk;
