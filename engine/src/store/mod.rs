@@ -1246,16 +1246,40 @@ impl Store {
                 self.admission.admit(&needs);
                 self.writes.start_write(parts!(self, io), ticket, op, &needs);
             }
-            Verdict::Later => {
-                self.suspended.wait_for_space(parts!(self, io), Request::Write(ticket, op));
-                if self.chunks.backlog.extents > 0
-                    || self.space.waits_for_checkpoint()
-                    || self.writeback.is_running()
-                {
-                    self.start_checkpoint(io);
-                }
+            Verdict::Later => self.wait_for_space(io, ticket, op),
+            Verdict::NoSpace => self.admit_to_own_extent(io, ticket, op, blocks),
+        }
+    }
+
+    /// The last resort of a write that may use the reserve, such as that of a discard to the header of an overlay. In an
+    /// extent that the chunk owns it needs no other, provided that no discard frees that one first. So it locks all of it.
+    #[cold]
+    fn admit_to_own_extent(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp, blocks: &Range<u32>) {
+        let (handle, nth) = (op.chunk, blocks.start / EXTENT_BLOCKS);
+        let (chunk, extent) = (&self.chunks[handle], chunks::blocks_of(nth));
+        let is_own = chunk.own_extent(nth).is_some_and(|own| !self.space.is_shared(own));
+        if !op.is_owed || !is_own || blocks.end > extent.end || chunk.locks.has_write(&extent) {
+            return self.fail(io, ticket, handle.id, StoreError::NoSpace);
+        }
+        let mut needs = Needs::in_place(chunk, blocks, &self.space);
+        needs.small_extents = 0;
+        match self.admission.judge(&needs, true, &self.space, &self.chunks) {
+            Verdict::Fits => {
+                self.admission.admit(&needs);
+                self.writes.start_write(parts!(self, io), ticket, op, &needs);
+                self.chunks.held(handle).locks.widen_last(extent);
             }
-            Verdict::NoSpace => self.fail(io, ticket, op.chunk.id, StoreError::NoSpace),
+            Verdict::Later => self.wait_for_space(io, ticket, op),
+            Verdict::NoSpace => self.fail(io, ticket, handle.id, StoreError::NoSpace),
+        }
+    }
+
+    #[cold]
+    fn wait_for_space(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp) {
+        self.suspended.wait_for_space(parts!(self, io), Request::Write(ticket, op));
+        if self.chunks.backlog.extents > 0 || self.space.waits_for_checkpoint() || self.writeback.is_running()
+        {
+            self.start_checkpoint(io);
         }
     }
 

@@ -843,6 +843,33 @@ fn small_writes_get_all_extents_and_are_refused_when_these_are_taken() {
 }
 
 #[test]
+fn a_write_that_may_use_the_reserve_fills_a_hole_of_its_extent_although_none_is_free() {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 16 * EXTENT_BYTES, ..config() });
+    b.put(1, 0, &[1; 15 * 16], 1);
+    b.put(2, 1, &[1], 1);
+    b.apply();
+    let data = [2; BLOCK_BYTES];
+    let op = WriteOp {
+        chunk: ChunkId(2).into(),
+        version: WriteVersion { epoch: Epoch(1), sequence: Sequence(2), ..WriteVersion::default() },
+        offset_bytes: 0,
+        payload: Buf::from_slice(&data),
+        crcs: wire::data::block_crcs(&data).collect(),
+        is_owed: true,
+        is_last: false,
+    };
+    b.next += 1;
+    let written = b.next;
+    b.store.write(&mut b.io, Ticket(written), op);
+    // It must not free the extent under the write.
+    let discarded = b.discard(2, 1, 1, 3);
+    assert!(b.store.chunks[ChunkId(2)].locks.has_queue());
+    [written, discarded].into_iter().for_each(|ticket| b.ok(ticket));
+    b.apply();
+    assert_eq!(b.crash(1).read(2, 0, 2).unwrap(), [2, 0]);
+}
+
+#[test]
 fn neighbouring_extents_are_written_at_once_where_space_is_cut_up() {
     let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 64 * EXTENT_BYTES, ..config() });
     b.settle();

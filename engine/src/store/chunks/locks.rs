@@ -80,6 +80,11 @@ impl Locks {
         self.held.push((id, lock));
     }
 
+    /// Makes later requests for any of these blocks wait for the lock that was just taken.
+    pub fn widen_last(&mut self, blocks: Range<u32>) {
+        self.held.last_mut().expect("a lock was just taken").1.blocks = blocks;
+    }
+
     #[inline]
     pub fn release(&mut self, id: u64) {
         let at = self.held.iter().position(|(holder, _)| *holder == id);
