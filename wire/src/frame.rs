@@ -44,6 +44,7 @@ pub mod flags {
     /// Forward: copies existing data to a learner; not a client's write.
     pub const FILL: u16 = 4;
     /// Sums: also verify the data against the checksums.
+    /// Forward, in a reconciliation: refuse it rather than use reserved space.
     pub const DEEP: u16 = 8;
     /// The sender expects no reply.
     pub const ONE_WAY: u16 = 16;

@@ -60,6 +60,8 @@ impl Chunk {
             old.as_ref().is_none_or(|old| old.set().epoch < set.epoch),
             "the epoch of a chunk does not rise"
         );
+        // The refused client asks for room, which often changes the set before its write is undone.
+        let follows_refusal = old.as_ref().and_then(Chunk::as_primary).is_some_and(Primary::follows_refusal);
         let (sync_state, carried) = match old {
             None => Default::default(),
             Some(Chunk::Secondary(secondary)) => (secondary.sync_state, Vec::new()),
@@ -70,7 +72,10 @@ impl Chunk {
         // A replica that has left the set is compared anew, or backfilled.
         let sync_state = if set.has_in_sync(cx.rules.me) { sync_state } else { SyncState::Unchecked };
         match set.grant.primary().is_some_and(|primary| primary.cs == cx.rules.me) {
-            true => (Chunk::Primary(Box::new(Primary::new(set, sync_state, carried))), Vec::new()),
+            true => (
+                Chunk::Primary(Box::new(Primary::new(set, sync_state, carried, follows_refusal))),
+                Vec::new(),
+            ),
             false => {
                 (Chunk::Secondary(Secondary { set, sync_state, vouching: Vouching::Unchecked }), carried)
             }

@@ -45,7 +45,7 @@ pub(super) fn start(
     cx.store.copy(cx.io, ticket, set.chunk, blocks, give_up);
 }
 
-/// Sends the data that [`start`] has read, with this watermark.
+/// Sends the data that [`start`] has read, with this watermark and these further flags.
 pub(super) fn send(
     cx: &mut Context,
     set: &ReplicaSet,
@@ -53,10 +53,11 @@ pub(super) fn send(
     flight: &mut Flight,
     meta: &mut DataMeta,
     data: &Buf,
+    flags: u16,
 ) {
     let Cargo::Copy { to, reason } = &flight.cargo else { unreachable!("only a copy reads its data") };
     let mut head = head_for(Kind::Forward, flight.forward, set, &flight.blocks);
-    head.flags = flags_for(*reason);
+    head.flags = flags_for(*reason) | flags;
     let watermark = meta.committed;
     for &peer in to {
         meta.committed = backfill.watermark_for(peer, watermark);

@@ -10,6 +10,7 @@
 //! | `chunk`, `set` | one record for each chunk: its replica set, and whether this server leads it |
 //! | `primary` | a chunk led here: its phase, and the order of its requests (`request`) and writes (`flights`, `copy`) |
 //! | `prepare`, `reconcile` | the two phases of an activation; `version` and `newest` decide for the first |
+//! | `undo` | in the second phase, writes for which a member has no space |
 //! | `backfill`, `written`, `pace` | copies to learners, what a missing replica lacks, and the speed of copies |
 //! | `secondary`, `chain`, `near` | messages of other primaries, large writes passed along, and reads at secondaries |
 //! | `verify`, `repair`, `damage` | the scrub's reads, block repair, and damage that was reported |
@@ -65,6 +66,7 @@ mod stats;
 #[cfg(test)]
 mod tests;
 mod traces;
+mod undo;
 mod verify;
 mod version;
 mod written;
@@ -420,7 +422,7 @@ impl Replication {
             }
             Kind::Prepared | Kind::Fetched => {
                 if let Some(primary) = chunks.activation(head.chunk, head.request & !OF_ACTIVATION) {
-                    primary.on_preparation_answer(cx, from, frame);
+                    primary.on_activation_answer(cx, from, frame);
                 }
             }
             other => tracing::warn!(?other, %from, "unexpected answer of a chunk server"),

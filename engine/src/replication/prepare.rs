@@ -97,6 +97,11 @@ impl Preparation {
         self.answers.iter().filter(|(peer, _)| !backfill.has_learner(*peer))
     }
 
+    /// The members whose contents are right for every block.
+    pub fn intact_members(&self, backfill: &Backfill) -> Peers {
+        self.of_complete(backfill).filter(|(_, answer)| !answer.state.torn).map(|(peer, _)| *peer).collect()
+    }
+
     /// Whether learners may be sent anything. A write would raise the version of one that is outdated, and only the
     /// metadata service knows which version it must have for a catch-up.
     pub fn knows_learners(&mut self, cx: &mut Context, set: &ReplicaSet, backfill: &Backfill) -> bool {
@@ -164,10 +169,8 @@ impl Preparation {
                 Some(newer_elsewhere(&cx.store.holdings(set.chunk), &others, &self.tails(cx, set, backfill)));
         }
         let Some(Newer { blocks, from, .. }) = self.to_fetch.iter().flatten().last() else { return false };
-        cx.out
-            .send(*from, Frame::bare(head_for(Kind::Fetch, OF_ACTIVATION | flights.activation, set, blocks)));
+        fetch(cx, set, flights, *from, blocks);
         self.awaited.push(*from);
-        flights.progressed_at = cx.io.now();
         true
     }
 
@@ -245,6 +248,18 @@ impl Preparation {
         let by_all = by_others.fold(own.last_sequence.min(own_complete(cx, set)), Sequence::min);
         flights.resume(last.fold(own_last, Sequence::max), own.committed, by_all);
     }
+}
+
+/// Asks a member for its contents of these blocks, on behalf of the activation.
+pub(super) fn fetch(
+    cx: &mut Context,
+    set: &ReplicaSet,
+    flights: &mut Flights,
+    from: SocketAddr,
+    blocks: &Range<u32>,
+) {
+    cx.out.send(from, Frame::bare(head_for(Kind::Fetch, OF_ACTIVATION | flights.activation, set, blocks)));
+    flights.progressed_at = cx.io.now();
 }
 
 /// The sequence up to which the local replica is taken to have all writes.

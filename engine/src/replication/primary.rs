@@ -16,12 +16,13 @@ use super::commit_notes::CommitNotes;
 use super::context::{Context, partial_flag};
 use super::flights::{Cargo, ClientWrite, CopyReason, Flight, Flights, Peers};
 use super::outbox::{PrimaryStep, Purpose};
-use super::prepare::Preparation;
+use super::prepare::{self, Preparation};
 use super::reconcile::Reconciliation;
 use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
 use super::sharing::Taking;
 use super::slow::Times;
+use super::undo::{Shortage, Undo};
 use super::version::{LossPolicy, SyncState, Verdict, version_of};
 use super::{BLOCK, acknowledged, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
@@ -51,7 +52,7 @@ enum Phase {
     /// No Prepare was sent since the set or a connection has changed.
     Idle,
     Preparing(Box<Preparation>),
-    Reconciling(Reconciliation),
+    Reconciling(Box<Reconciliation>),
     Active,
 }
 
@@ -86,8 +87,8 @@ pub(super) struct Primary {
     largest_lease: LeaseId,
     /// A complaint about a member awaits its answer.
     is_suspecting: bool,
-    /// When a replica in sync last had no space for data that the others hold.
-    member_full_at: Option<Timestamp>,
+    /// Boxed, because most chunks never meet a full server.
+    shortage: Option<Box<Shortage>>,
     /// The chunk is in `Agenda::watermarks`.
     owes_watermark: bool,
     /// Requests that have not started, in the order of arrival.
@@ -105,15 +106,20 @@ pub(super) struct Primary {
 
 impl Primary {
     /// [`Primary::activate`] must follow.
-    pub fn new(set: ReplicaSet, sync_state: SyncState, requests: Vec<ClientRequest>) -> Primary {
-        Primary {
+    pub fn new(
+        set: ReplicaSet,
+        sync_state: SyncState,
+        requests: Vec<ClientRequest>,
+        follows_refusal: bool,
+    ) -> Primary {
+        let mut primary = Primary {
             set,
             sync_state,
             related_clones: Vec::new(),
             joined: Vec::new(),
             largest_lease: LeaseId(0),
             is_suspecting: false,
-            member_full_at: None,
+            shortage: None,
             owes_watermark: false,
             queue: requests.into(),
             phase: Phase::Idle,
@@ -122,7 +128,11 @@ impl Primary {
             backfill: Backfill::default(),
             copy_failed: false,
             unsent_tails: Vec::new(),
+        };
+        if follows_refusal {
+            primary.shortage.get_or_insert_default().follows_refusal = true;
         }
+        primary
     }
 
     /// Returns the unanswered requests in order, those in flight first.
@@ -173,6 +183,11 @@ impl Primary {
 
     pub fn is_reconciling(&self) -> bool {
         matches!(self.phase, Phase::Reconciling(_))
+    }
+
+    /// Whether the activation under way undoes a write that was refused for lack of space.
+    pub fn follows_refusal(&self) -> bool {
+        self.shortage.as_ref().is_some_and(|shortage| shortage.follows_refusal)
     }
 
     pub fn has_failed_copy(&self) -> bool {
@@ -275,12 +290,16 @@ impl Primary {
             let request = self.queue.pop_front().expect("it was counted");
             // The set can't do without the full replica, or it would have changed. The master knows whether space will come.
             let lacks_space = matches!(request.body, Body::Write { .. })
-                && self.member_full_at.is_some_and(|at| now.since(at) < QUEUE_TIMEOUT);
+                && self
+                    .shortage
+                    .as_ref()
+                    .is_some_and(|shortage| shortage.has_failed_within(QUEUE_TIMEOUT, now));
             let status = if lacks_space { Status::NoSpace } else { Status::Busy };
             cx.traces.note(&request.head, status, request.since, None, cx.io);
             request.answer(cx.out, status);
         }
-        if self.is_held_up() && self.down_secondary(cx).is_none() {
+        let is_delayed = || self.shortage.as_ref().is_some_and(|shortage| shortage.delays_activation(now));
+        if self.is_held_up() && !is_delayed() && self.down_secondary(cx).is_none() {
             self.activate(cx);
         }
     }
@@ -364,8 +383,11 @@ impl Primary {
         }
     }
 
-    /// Takes the answer to a Prepare, or to the Fetch of newer blocks.
-    pub fn on_preparation_answer(&mut self, cx: &mut Context, from: SocketAddr, frame: Frame) {
+    /// Takes the answer to a Prepare, or to a Fetch of this activation.
+    pub fn on_activation_answer(&mut self, cx: &mut Context, from: SocketAddr, frame: Frame) {
+        if self.is_reconciling() && frame.head.kind == Kind::Fetched {
+            return self.compare_refused_copy(cx, from, frame);
+        }
         let Phase::Preparing(preparation) = &mut self.phase else {
             return; // Another member was lost meanwhile.
         };
@@ -412,12 +434,55 @@ impl Primary {
             (preparation.tails(cx, set, &self.backfill), cx.store.allocated_ranges(chunk));
         // Replicas that are missing now will lack these ranges.
         tails.iter().for_each(|blocks| cx.written.note(chunk, set.epoch, blocks));
+        let excuse = self.shortage.as_ref().and_then(|shortage| shortage.excuse(self.is_suspecting));
+        let undo = Undo::new(excuse, preparation.intact_members(&self.backfill));
         let mut reconciliation =
-            Reconciliation::new(&set.peers(cx.rules.me), &self.backfill, &tails, &allocated);
+            Reconciliation::new(&set.peers(cx.rules.me), &self.backfill, &tails, &allocated, undo);
         self.backfill.plan(cx, set, preparation, &tails, &allocated, &mut reconciliation);
         self.backfill.plan_offer(&self.related_clones, preparation);
-        self.enter(Phase::Reconciling(reconciliation));
+        self.enter(Phase::Reconciling(Box::new(reconciliation)));
         self.pump(cx);
+    }
+
+    /// A member that has no space for a copy of the reconciliation has sent its own contents.
+    #[cold]
+    fn compare_refused_copy(&mut self, cx: &mut Context, from: SocketAddr, answer: Frame) {
+        let Phase::Reconciling(reconciliation) = &mut self.phase else {
+            unreachable!("the caller has looked")
+        };
+        if answer.head.epoch > self.set.epoch {
+            return cx.out.ask_set(self.set.chunk);
+        }
+        let is_asked = |(_, flight): &(u64, &Flight)| {
+            flight.blocks.start * BLOCK == answer.head.offset_bytes && flight.waiting.contains(&from)
+        };
+        let Some((sequence, _)) = self.flights.iter().find(is_asked) else {
+            return self.lost_member(cx, from, Status::BadRequest.text());
+        };
+        match reconciliation.undo.compare(sequence, from, answer) {
+            Ok(again) => {
+                again.into_iter().for_each(|blocks| reconciliation.copy(blocks));
+                self.flights.get_mut(sequence).has_stored(from);
+                self.try_to_finish(cx, sequence);
+            }
+            // The set must do without it for now, if it can.
+            Err(status) => {
+                self.pause_for_space(cx.io.now());
+                self.lost_member(cx, from, status.text())
+            }
+        }
+    }
+
+    /// The replicas can't be made equal now, because one of them has no space.
+    fn pause_for_space(&mut self, now: Timestamp) {
+        self.interrupt();
+        self.shortage.get_or_insert_default().activation_failed(self.is_suspecting, now);
+    }
+
+    /// Ends the activation. A member may restart before the next one.
+    fn interrupt(&mut self) {
+        self.enter(Phase::Idle);
+        self.shortage.iter_mut().for_each(|shortage| shortage.follows_refusal = false);
     }
 
     /// The chunk can't be served with this set: asks for another one.
@@ -442,7 +507,7 @@ impl Primary {
         let ReplicaSet { chunk, epoch, .. } = self.set;
         self.sync_state.advance(SyncState::Behind);
         self.joined.extend(successor.filter(|cs| !self.joined.contains(cs)));
-        self.enter(Phase::Idle);
+        self.interrupt();
         // Only a client's request or another set begins the next activation.
         let is_new = !std::mem::replace(&mut self.is_suspecting, true);
         match successor {
@@ -472,7 +537,7 @@ impl Primary {
     fn suspect(&mut self, cx: &mut Context, cs: CsId, why: &str) {
         // The writes stay in flight: a new set takes over their requests, and the same set restarts them when the peer
         // is back.
-        self.enter(Phase::Idle);
+        self.interrupt();
         if !std::mem::replace(&mut self.is_suspecting, true) {
             tracing::info!(chunk = self.set.chunk.0, cs = cs.0, why, "suspecting a replica");
             cx.out.suspect(self.set.report(), cs, why);
@@ -572,6 +637,7 @@ impl Primary {
         if let Phase::Reconciling(reconciliation) = &mut self.phase
             && reconciliation.advance(cx, &self.set, &mut self.flights)
         {
+            self.shortage.iter_mut().for_each(|shortage| shortage.reconciled(&reconciliation.undo));
             self.reconciled(cx);
         }
         while let Some(request) = self.next_request() {
@@ -686,8 +752,8 @@ impl Primary {
         }
     }
 
-    /// Whether the local write must wait for the secondaries, because one of them may refuse it: reconciling it afterwards
-    /// would use reserved space. `Err`: there is no space for it.
+    /// Whether the local write must wait for the secondaries, because one of them may refuse it, and it would
+    /// have to be undone. `Err`: there is no space for it.
     fn must_defer(&self, cx: &mut Context, request: &ClientRequest, peers: &Peers) -> Result<bool, Status> {
         if !matches!(request.body, Body::Write { .. }) || writes_header(&request.head) {
             return Ok(false);
@@ -699,7 +765,8 @@ impl Primary {
         };
         let may_be_refused = !cx.peers.full.is_empty()
             && was_full(WAS_FULL_FOR)
-            && cx.store.needs_room(self.set.chunk, &request.blocks);
+            && (cx.store.needs_room(self.set.chunk, &request.blocks)
+                || self.shortage.as_ref().is_some_and(|shortage| shortage.was_undone(&request.blocks)));
         let is_refused =
             may_be_refused && was_full(if self.backfill.is_done() { FULL_FOR } else { WAS_FULL_FOR });
         // A write that only the local store refuses would leave the replicas different.
@@ -886,18 +953,30 @@ impl Primary {
                 self.activate_with_prepare(cx)
             }
             Status::UnknownChunk => self.activate_with_prepare(cx),
-            Status::NoSpace if flight.client().is_some() && !self.backfill.has_learner(from) => {
-                cx.peers.full.insert(from, cx.io.now());
+            Status::NoSpace if !self.backfill.has_learner(from) => self.member_refused(cx, from, sequence),
+            status => self.lost_member(cx, from, status.text()),
+        }
+    }
+
+    /// A member has no space for a write or a copy.
+    #[cold]
+    fn member_refused(&mut self, cx: &mut Context, from: SocketAddr, sequence: u64) {
+        cx.peers.full.insert(from, cx.io.now());
+        let flight = self.flights.get_mut(sequence);
+        match (&flight.cargo, &self.phase) {
+            (Cargo::Client(_), _) => {
                 flight.has_stored(from);
                 flight.failed = Some(Status::NoSpace);
                 self.try_to_finish(cx, sequence);
             }
-            // Also if it has no space for data that the others hold: the set must do without it for now.
-            status => {
-                if status == Status::NoSpace && !self.backfill.has_learner(from) {
-                    self.member_full_at = Some(cx.io.now());
-                }
-                self.lost_member(cx, from, status.text())
+            (Cargo::Copy { .. }, Phase::Reconciling(_)) => {
+                let blocks = flight.blocks.clone();
+                prepare::fetch(cx, &self.set, &mut self.flights, from, &blocks);
+            }
+            (_, Phase::Idle) => {} // The next activation meets it again.
+            _ => {
+                self.pause_for_space(cx.io.now());
+                self.lost_member(cx, from, Status::NoSpace.text())
             }
         }
     }
@@ -957,10 +1036,21 @@ impl Primary {
         }
         cx.spare_flights.keep(flight);
         match failed {
-            Some(_) => self.activate_with_prepare(cx),
+            Some(status) => self.write_failed(cx, status),
             None if self.is_busy() => self.pump(cx),
             None => cx.agenda.busy.remove(self.set.handle.row),
         }
+    }
+
+    /// Some replicas may have the write, and others not.
+    #[cold]
+    fn write_failed(&mut self, cx: &mut Context, status: Status) {
+        match (status, &self.phase) {
+            (Status::NoSpace, Phase::Reconciling(_)) => return self.pause_for_space(cx.io.now()),
+            (Status::NoSpace, Phase::Active) => self.shortage.get_or_insert_default().follows_refusal = true,
+            _ => {}
+        }
+        self.activate_with_prepare(cx);
     }
 
     fn acknowledge(
@@ -1051,9 +1141,16 @@ impl Primary {
             }
             return self.pump(cx);
         }
+        let flags = match &mut self.phase {
+            Phase::Reconciling(reconciliation) => {
+                reconciliation.undo.copy_is_sent(&mut self.flights, sequence, &data, &crcs)
+            }
+            _ => 0,
+        };
+        let flight = self.flights.get_mut(sequence);
         let has_gone = give_up && crcs.contains(&BlockCrc::GONE);
         let mut meta = DataMeta { sequence: Sequence(sequence), committed, crcs, ..DataMeta::default() };
-        copy::send(cx, &self.set, &self.backfill, flight, &mut meta, &data);
+        copy::send(cx, &self.set, &self.backfill, flight, &mut meta, &data, flags);
         flight.awaits_store = has_gone;
         let first = flight.blocks.start;
         self.flights.progressed_at = cx.io.now();

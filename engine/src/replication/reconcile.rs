@@ -9,6 +9,7 @@ use super::context::Context;
 use super::copy::{self, COPIES_AT_ONCE};
 use super::flights::{CopyReason, Flights, Peers};
 use super::set::ReplicaSet;
+use super::undo::Undo;
 use crate::ranges::{COPY_BLOCKS, pieces, split_held};
 use shards::mutant::{Mutant, on};
 use std::ops::Range;
@@ -20,6 +21,7 @@ pub(super) struct Reconciliation {
     to_copy: Vec<Range<u32>>,
     /// Holes here, where these peers may hold data.
     to_clear: Vec<(Range<u32>, Peers)>,
+    pub undo: Undo,
 }
 
 impl Reconciliation {
@@ -29,6 +31,7 @@ impl Reconciliation {
         backfill: &Backfill,
         tails: &[Range<u32>],
         allocated: &[Range<u32>],
+        undo: Undo,
     ) -> Reconciliation {
         // The backfill sends the tails to a learner.
         if peers.iter().all(|peer| backfill.has_learner(*peer)) || on(Mutant::ForgetReconciliation) {
@@ -36,7 +39,7 @@ impl Reconciliation {
         }
         let (held, holes) = split_held(tails, allocated);
         let to_clear = holes.into_iter().map(|blocks| (blocks, peers.clone())).collect();
-        Reconciliation { to_copy: pieces(held, COPY_BLOCKS), to_clear }
+        Reconciliation { to_copy: pieces(held, COPY_BLOCKS), to_clear, undo }
     }
 
     pub fn copy(&mut self, blocks: Range<u32>) {
@@ -50,7 +53,10 @@ impl Reconciliation {
     /// Starts what can start. Returns whether every member has stored everything.
     pub fn advance(&mut self, cx: &mut Context, set: &ReplicaSet, flights: &mut Flights) -> bool {
         while flights.len() < COPIES_AT_ONCE {
-            if let Some((blocks, peers)) = self.to_clear.pop_if(|(blocks, _)| !flights.overlap(blocks)) {
+            if let Some(blocks) = self.undo.take_next(cx, set, flights) {
+                self.copy(blocks);
+            } else if let Some((blocks, peers)) = self.to_clear.pop_if(|(blocks, _)| !flights.overlap(blocks))
+            {
                 copy::send_holes(cx, set, flights, blocks, peers, CopyReason::Reconcile);
             } else if self.to_clear.is_empty()
                 && let Some(blocks) = self.to_copy.pop_if(|blocks| !flights.overlap(blocks))

@@ -11,6 +11,7 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::Purpose;
 use super::request::writes_header;
+use super::undo::SPARE_RESERVE;
 use super::version::SyncState;
 use super::{BLOCK, sharing, status_of};
 use crate::handle::ChunkHandle;
@@ -274,7 +275,7 @@ fn store(cx: &mut Context, chunks: &mut Chunks, handle: ChunkHandle, write: Forw
         // A backfill must replace an unreadable map page, or it would never end.
         let is_thaw = head.epoch.may_have_base() && !head.has(flags::PARTIAL);
         let is_copy = !is_of_client && !is_backfill && !is_thaw;
-        let (is_owed, is_last) = (is_copy || writes_header(&head), is_backfill);
+        let (is_owed, is_last) = (is_copy && !head.has(SPARE_RESERVE) || writes_header(&head), is_backfill);
         let op = WriteOp { chunk: handle, version, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         return cx.store.write(cx.io, ticket, op);
     }

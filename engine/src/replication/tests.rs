@@ -1,5 +1,6 @@
 //! Four replicas on virtual disks, without a metadata service: the test says which set holds.
 
+mod full;
 mod near;
 mod repairs;
 mod versions;
@@ -497,10 +498,10 @@ fn what_is_there_can_be_read_and_overwritten_when_a_secondary_is_full() {
     io.disk().set_capacity(DISK_RESERVE_BYTES);
     io.advance(CHECK_DISK_EVERY);
     assert!(!b.change(new - 8..new + 8, Some(2)), "refused");
-    assert_eq!((b.read(0), b.read(new)), (Ok(1), Ok(2)), "and decided");
+    assert_eq!((b.read(0), b.read(new)), (Ok(1), Ok(0)), "and undone");
     b.write(3..5, 3);
     b.assert_equal();
-    // Who tries again and again would fill the room that is kept for what the others have.
+    // Each further try would have to be undone too.
     let sent = b.sent[0];
     for n in 1..20 {
         assert!(!b.change(new + 16 * n..new + 16 * n + 1, Some(4)), "refused");

@@ -154,11 +154,7 @@ pub fn small_hosts_fill_up(seed: u64) -> Result<(), String> {
     }
     match image.grow(cluster, 30) {
         Err(why) if why.contains("too few failure domains") => {}
-        Err(why) if overflows && why.contains(Status::NoSpace.text()) => {
-            // The replicas of that chunk can't agree, and so no learner is filled, until the small host has space.
-            cluster.leave_broken();
-            return Ok(());
-        }
+        Err(why) if overflows && why.contains(Status::NoSpace.text()) => {}
         Err(why) => return Err(why),
         Ok(()) => return Err("the small hosts hold more than fits".into()),
     }

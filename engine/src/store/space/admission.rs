@@ -19,8 +19,8 @@ use wire::extents::reserved_extents as reserve_of;
 /// New data is refused if less than this would stay free on the file system. Acknowledged writes must always find space
 /// in the files, even if other programs fill the file system meanwhile.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
-/// Part of the reserve for overwrites, and for writes that other replicas have already. The capacity has
-/// such a reserve too. Without it, a chunk on a full server could not be reconciled, and therefore not be read.
+/// Part of the reserve for overwrites, and for writes that other replicas have and that may have been acknowledged. The
+/// capacity has such a reserve too.
 const OWED_BYTES: u64 = 32 << 20;
 /// How often to check the free space of the file system.
 pub const CHECK_DISK_EVERY: Duration = Duration::from_millis(100);

@@ -45,13 +45,9 @@ struct Run<'a> {
 impl Run<'_> {
     fn write(&mut self, disk: usize, first: usize, extents: usize) -> Result<(), String> {
         let byte = self.rng.between(1, 255) as u8;
-        // No write is larger than the reserve of a store, as with real disks.
-        for nth in first..first + extents {
-            if !self.disks[disk].try_write(self.cluster, nth..nth + 1, byte)? {
-                self.report.failed_ops += 1;
-                break;
-            }
-            self.report.done_ops += 1;
+        match self.disks[disk].try_write(self.cluster, first..first + extents, byte)? {
+            true => self.report.done_ops += 1,
+            false => self.report.failed_ops += 1,
         }
         Ok(())
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Longer than the master leaves a server alone whose chunks could not move.
 const LONG_REST: Duration = Duration::from_secs(70);
 
-/// In extents. A store keeps a 64th in reserve, which must hold a write that only other replicas have taken, and a header.
-const SMALLEST_SERVER: u64 = 128;
+/// In extents. A smaller store has no reserve, in which a discard could write the header of an overlay.
+const SMALLEST_SERVER: u64 = 64;
 
 /// Disks are numbered modulo their count.
 #[derive(Clone, Copy, PartialEq, Debug)]
