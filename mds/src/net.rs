@@ -867,7 +867,8 @@ impl Net {
     }
 
     /// Lets clients and tools hear nothing that has followed one of these entries, which end with the last applied one.
-    pub fn withhold(&mut self, entries: Range<u64>, io: &mut dyn Io) {
+    /// With `None` they hear everything.
+    pub fn withhold(&mut self, entries: Option<Range<u64>>, io: &mut dyn Io) {
         self.withheld.set(entries, io);
     }
 

@@ -37,7 +37,7 @@ const MAX_HELLO_BYTES: u16 = 4096;
 /// A connection that has not shown the token within this time is closed.
 const HELLO_TIME: Duration = Duration::from_secs(3);
 /// Most connections at a time that have not shown the token yet. For a further one, the oldest is closed.
-const MAX_STRANGERS: usize = 1024;
+const MAX_UNKNOWN_PEERS: usize = 1024;
 const PASSAGE_BYTES: usize = 256 << 10;
 
 #[derive(Serialize, Deserialize)]
@@ -123,7 +123,7 @@ pub fn listen(gateway: &Arc<Gateway>, listener: TcpListener) {
     let gateway = Arc::downgrade(gateway);
     std::thread::spawn(move || {
         // The oldest first. They belong to their threads.
-        let mut strangers: VecDeque<Weak<TcpStream>> = VecDeque::new();
+        let mut unknown_peers: VecDeque<Weak<TcpStream>> = VecDeque::new();
         for stream in listener.incoming() {
             let Some(gateway) = gateway.upgrade() else { return };
             let Ok(stream) = stream else {
@@ -131,17 +131,17 @@ pub fn listen(gateway: &Arc<Gateway>, listener: TcpListener) {
                 std::thread::sleep(Duration::from_millis(10));
                 continue;
             };
-            let stranger = Arc::new(stream);
-            strangers.retain(|other| other.strong_count() > 0);
-            strangers.push_back(Arc::downgrade(&stranger));
-            if strangers.len() > MAX_STRANGERS
-                && let Some(oldest) = strangers.pop_front().and_then(|oldest| oldest.upgrade())
+            let unknown_peer = Arc::new(stream);
+            unknown_peers.retain(|other| other.strong_count() > 0);
+            unknown_peers.push_back(Arc::downgrade(&unknown_peer));
+            if unknown_peers.len() > MAX_UNKNOWN_PEERS
+                && let Some(oldest) = unknown_peers.pop_front().and_then(|oldest| oldest.upgrade())
             {
                 let _ = oldest.shutdown(Shutdown::Both); // An error means that it was closed already.
             }
             // If there is no thread, the other gateway tries again.
             let _ = std::thread::Builder::new().spawn(move || {
-                if let Err(error) = answer(&gateway, stranger) {
+                if let Err(error) = answer(&gateway, unknown_peer) {
                     tracing::debug!(%error, "iscsi_gateway_left");
                 }
             });
@@ -149,18 +149,18 @@ pub fn listen(gateway: &Arc<Gateway>, listener: TcpListener) {
     });
 }
 
-fn answer(gateway: &Arc<Gateway>, stranger: Arc<TcpStream>) -> io::Result<()> {
+fn answer(gateway: &Arc<Gateway>, unknown_peer: Arc<TcpStream>) -> io::Result<()> {
     let until = Instant::now() + HELLO_TIME;
     let mut first = [0];
-    stranger.set_read_timeout(Some(HELLO_TIME))?;
-    stranger.peek(&mut first)?;
+    unknown_peer.set_read_timeout(Some(HELLO_TIME))?;
+    unknown_peer.peek(&mut first)?;
     // No length of a plain hello begins with this byte.
     let mut decrypted = None;
     if first == [tls::FIRST_BYTE] {
         let tls = Tls::listener().map_err(io::Error::other)?;
-        decrypted = Some(Tunnel::shake_hands(stranger.try_clone()?, tls, until)?.open()?);
+        decrypted = Some(Tunnel::shake_hands(unknown_peer.try_clone()?, tls, until)?.open()?);
     }
-    let mut greeting = InTime { stream: decrypted.as_ref().unwrap_or(&*stranger), until };
+    let mut greeting = InTime { stream: decrypted.as_ref().unwrap_or(&*unknown_peer), until };
     let mut length = [0; 2];
     greeting.read_exact(&mut length)?;
     let mut text = vec![0; u16::from_be_bytes(length).min(MAX_HELLO_BYTES).into()];
@@ -175,7 +175,7 @@ fn answer(gateway: &Arc<Gateway>, stranger: Arc<TcpStream>) -> io::Result<()> {
         ));
     }
     // If somebody else has it too, it is just being closed to make room.
-    let Some(stream) = Arc::into_inner(stranger) else { return Ok(()) };
+    let Some(stream) = Arc::into_inner(unknown_peer) else { return Ok(()) };
     let stream = decrypted.unwrap_or(stream);
     match hello {
         Hello::Line { iqn, .. } => speak(gateway, &iqn, stream),

@@ -239,7 +239,7 @@ impl Master {
     /// Sends everybody who waits to the next master.
     pub fn step_down(mut self, cx: &mut Context<'_>) {
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master_no_more");
-        cx.net.withhold(0..0, cx.io);
+        cx.net.withhold(None, cx.io);
         for waiter in cx.proposals.drain() {
             cx.refuse_waiter(waiter);
         }

@@ -31,9 +31,10 @@ impl Withheld {
     }
 
     /// `unstored`: those that are applied, and not stored elsewhere. Sends the frames from before them.
-    pub fn set(&mut self, unstored: Range<u64>, io: &mut dyn Io) {
-        self.awaited = unstored.clone().next_back();
-        while self.frames.front().is_some_and(|first| !unstored.contains(&first.index)) {
+    pub fn set(&mut self, unstored: Option<Range<u64>>, io: &mut dyn Io) {
+        self.awaited = unstored.clone().and_then(Iterator::last);
+        let waits = |frame: &Waiting| unstored.as_ref().is_some_and(|entries| entries.contains(&frame.index));
+        while self.frames.front().is_some_and(|first| !waits(first)) {
             let Waiting { conn, frame, .. } = self.frames.pop_front().expect("it has a front");
             io.send(conn, frame);
         }

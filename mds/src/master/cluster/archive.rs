@@ -70,7 +70,7 @@ impl Archiving {
             && registry.phase(cx).may_change_chunks()
             && !on(Mutant::AnswerBeforeArchived);
         if !self.guards_answers {
-            cx.net.withhold(0..0, cx.io);
+            cx.net.withhold(None, cx.io);
         }
     }
 
@@ -85,13 +85,13 @@ impl Archiving {
         }
         let (now, applied) = (cx.now(), cx.state.applied());
         // The answers that keep sessions alive wait too.
-        let patience = || ANSWER_WITHIN.min(cx.state.cluster().believed_timeout() / 4);
-        if cx.net.withheld_since().is_some_and(|since| now.since(since) > patience()) {
+        let timeout = || ANSWER_WITHIN.min(cx.state.cluster().believed_timeout() / 4);
+        if cx.net.withheld_since().is_some_and(|since| now.since(since) > timeout()) {
             tracing::warn!("archive_too_slow: changes are answered before another host has them");
             self.given_up_at = applied;
         }
         let stored = self.archiver.stored_remotely(now).filter(|stored| *stored >= self.given_up_at);
-        cx.net.withhold(stored.map_or(0..0, |stored| stored + 1..applied + 1), cx.io);
+        cx.net.withhold(stored.map(|stored| stored + 1..applied + 1), cx.io);
     }
 
     /// To be called after every event while [`Archiving::guards_answers`] holds.

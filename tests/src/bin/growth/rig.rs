@@ -40,7 +40,7 @@ pub const IDLE: Duration = Duration::from_secs(10);
 const AFTERMATH: Duration = Duration::from_millis(10);
 /// The jobs for one chunk and its snapshots end within this time.
 const CONVERSION: Duration = Duration::from_millis(1800);
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3600);
 const DAY_MS: i64 = 86_400_000;
 /// The master deletes nothing by a clock that was set forward. So its clock is first set back, to the beginning of a day.
 const SET_BACK_MS: i64 = 10 * DAY_MS + 80_000_000;
@@ -92,7 +92,7 @@ pub struct Rig {
 }
 
 fn receive<T>(world: &mut World, from: &Receiver<T>) -> T {
-    let until = world.now().after(PATIENCE);
+    let until = world.now().after(TIMEOUT);
     loop {
         if let Ok(answer) = from.try_recv() {
             return answer;
@@ -182,7 +182,7 @@ impl Rig {
             self.set(file, ENCODING, "2+1");
             self.ask(MdsRequest::Coding(Box::new(CodingRequest::Encode { file })));
         }
-        let until = self.world.now().after(PATIENCE);
+        let until = self.world.now().after(TIMEOUT);
         while self.coded_chunks() < guests {
             assert!(self.world.now() < until, "the disks are not coded");
             self.wait(IDLE);
@@ -554,7 +554,7 @@ impl Rig {
 
     /// Waits until each guest has just one snapshot of its schedule, which is newer than this time.
     pub fn await_scheduled(&mut self, after_ms: u64) {
-        let until = self.world.now().after(PATIENCE);
+        let until = self.world.now().after(TIMEOUT);
         for number in 0..self.guests.len() {
             loop {
                 let mut taken = self.snapshots_of(self.guests[number].directory);

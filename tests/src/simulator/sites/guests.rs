@@ -318,13 +318,13 @@ impl Rooms {
         Ok(())
     }
 
-    /// Each block holds what was acknowledged last, or what was written after that. With `patience`, a read that takes
+    /// Each block holds what was acknowledged last, or what was written after that. With `timeout`, a read that takes
     /// longer may wait.
-    pub fn verify(&mut self, patience: Option<Duration>) -> Result<(), String> {
+    pub fn verify(&mut self, timeout: Option<Duration>) -> Result<(), String> {
         for (room, guest) in self.guests.iter().enumerate() {
             for (chunk, block) in guest.blocks.iter().enumerate().filter(|(_, block)| block.byte > 0) {
                 let admin = self.cluster.admin;
-                let read = self.cluster.wait_for("read", patience.unwrap_or(20 * SECOND), |world, done| {
+                let read = self.cluster.wait_for("read", timeout.unwrap_or(20 * SECOND), |world, done| {
                     let call =
                         Call::Read { file: guest.file, offset: offset_of(chunk), len: BLOCK_BYTES, done };
                     world.message::<ClientCore>(admin, call);
@@ -332,7 +332,7 @@ impl Rooms {
                 let is_right = |byte: &u8| *byte == block.byte || block.is_written && *byte == block.byte + 1;
                 match read {
                     Ok(Ok(data)) if data.len() == BLOCK_BYTES && data.iter().all(is_right) => {}
-                    Err(_) if patience.is_some() => {}
+                    Err(_) if timeout.is_some() => {}
                     other => {
                         let found = other.map(|read| read.map(|data| data.first().copied()));
                         return Err(format!(
