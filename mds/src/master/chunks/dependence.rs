@@ -2,6 +2,7 @@
 //! for which the request waits.
 
 use super::coding::needs::Needs;
+use super::pieces::{Piece, PieceCursor};
 use crate::master::servers::Servers;
 use crate::server::Pace;
 use crate::state::{ChunkView, State};
@@ -106,52 +107,31 @@ impl Dependence {
     }
 }
 
+#[derive(Default)]
 struct Scan {
-    of: Vec<CsId>,
-    /// The server that it is at, and its last replica and fragment that were looked at.
-    at: (usize, ChunkId, ChunkId),
+    cursor: PieceCursor,
     found: Dependence,
     tried_at: Timestamp,
 }
 
+/// The unfinished ones, by their servers.
 #[derive(Default)]
-pub struct DependenceScans {
-    unfinished: Vec<Scan>,
-}
+pub struct DependenceScans(BTreeMap<Vec<CsId>, Scan>);
 
 impl DependenceScans {
     /// Begins or goes on. `None`: the request has to be tried again.
     pub fn advance(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Dependence> {
-        let (state, now) = (servers.state, servers.now);
-        self.unfinished.retain(|scan| now.since(scan.tried_at) < ABANDONED_AFTER);
-        let mut scan = match self.unfinished.iter().position(|scan| scan.of == of) {
-            Some(at) => self.unfinished.swap_remove(at),
-            None => {
-                Scan { of: of.to_vec(), at: Default::default(), found: Dependence::default(), tried_at: now }
+        let (state, needs) = (servers.state, Needs::new(servers));
+        self.0.retain(|_, scan| servers.now.since(scan.tried_at) < ABANDONED_AFTER);
+        let Scan { cursor, found, tried_at } = self.0.entry(of.to_vec()).or_default();
+        *tried_at = servers.now;
+        cursor.advance(of, pace.scale(CHUNKS_AT_ONCE), state, |cs, piece| match piece {
+            Piece::Replica(view) => {
+                found.add(&view, cs, of, servers);
+                state.chunks().weight_of(view.chunk)
             }
-        };
-        let mut budget = pace.scale(CHUNKS_AT_ONCE);
-        let needs = Needs::new(servers);
-        while let Some(&cs) = of.get(scan.at.0) {
-            for view in state.chunks().on_server(cs, scan.at.1).filter_map(|chunk| state.chunk(chunk)) {
-                if budget == 0 {
-                    self.unfinished.push(Scan { tried_at: now, ..scan });
-                    return None;
-                }
-                budget = budget.saturating_sub(state.chunks().weight_of(view.chunk));
-                scan.found.add(&view, cs, of, servers);
-                scan.at.1 = view.chunk;
-            }
-            for fragment in state.chunks().coded().fragments_behind(cs, scan.at.2) {
-                if budget == 0 {
-                    self.unfinished.push(Scan { tried_at: now, ..scan });
-                    return None;
-                }
-                budget = budget.saturating_sub(scan.found.add_fragment(fragment, cs, of, &needs, state));
-                scan.at.2 = fragment;
-            }
-            scan.at = (scan.at.0 + 1, ChunkId(0), ChunkId(0));
-        }
-        Some(scan.found)
+            Piece::Fragment(fragment) => found.add_fragment(fragment, cs, of, &needs, state),
+        })?;
+        self.0.remove(of).map(|scan| scan.found)
     }
 }

@@ -11,6 +11,7 @@ pub mod lossy;
 pub mod maintenance;
 mod moving;
 pub mod new_chunks;
+mod pieces;
 pub mod placement;
 pub mod removal;
 pub mod repair;

@@ -506,14 +506,13 @@ impl Repair {
     fn move_primaries(&mut self, world: &World<'_>) {
         let moves = self.rebalancer.moves();
         let consent = |view: &ChunkView, primary: CsId| {
-            let moves_now = moves.priority(view.chunk).is_some() || moves.is_next(view.chunk);
             // The new primary would drop a replica that it can't reach.
             let is_cut_off = |cs| {
                 self.unfilled
                     .get(&(primary, cs))
                     .is_some_and(|(_, at)| world.now.since(*at) < TRY_AGAIN_AFTER)
             };
-            !moves_now && !view.in_sync().any(is_cut_off) && world.reaches_all(primary, view)
+            !moves.has_turn(view.chunk) && !view.in_sync().any(is_cut_off) && world.reaches_all(primary, view)
         };
         self.primary_roles.step(&mut self.work, world, &consent);
     }
@@ -571,7 +570,7 @@ impl Repair {
         let moves = self.rebalancer.moves();
         let will_move = |view: &ChunkView| {
             let is_copied = self.work.is_copied(view.chunk);
-            match moves.priority(view.chunk).is_some() || moves.is_next(view.chunk) {
+            match moves.has_turn(view.chunk) {
                 true => !is_drained && (is_copied || moves.is_next(view.chunk)),
                 false => is_copied || needs_copy(view),
             }

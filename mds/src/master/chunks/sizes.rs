@@ -21,6 +21,8 @@ pub struct Size {
     pub held_bytes: u64,
     /// The part that it has not inherited from its original. All, if its primary could not compare the two.
     pub own_bytes: u64,
+    /// Otherwise both are guesses.
+    is_counted: bool,
 }
 
 impl Size {
@@ -29,18 +31,19 @@ impl Size {
         let chunks = state.chunks();
         let Some(stored) = chunks.count_of(chunk) else {
             let link = chunks.coded().base_link(chunk).filter(|link| link.stage == Stage::Coded)?;
-            return Some(Size::unshared(u64::from(link.usage.extents) * EXTENT_BYTES));
+            let bytes = u64::from(link.usage.extents) * EXTENT_BYTES;
+            return Some(Size { held_bytes: bytes, own_bytes: bytes, is_counted: true });
         };
         let (count, original) = (stored.count(), chunks.ancestry().original_of(chunk));
         let is_compared =
             original.is_some() && stored.has_original_of(CountQuery { chunk, original, shared: None });
         let [held_bytes, own_bytes] = [count.held, if is_compared { count.written } else { count.held }]
             .map(|extents| u64::from(extents) * EXTENT_BYTES);
-        Some(Size { held_bytes, own_bytes })
+        Some(Size { held_bytes, own_bytes, is_counted: true })
     }
 
-    fn unshared(bytes: u64) -> Size {
-        Size { held_bytes: bytes, own_bytes: bytes }
+    fn guessed(bytes: u64) -> Size {
+        Size { held_bytes: bytes, own_bytes: bytes, is_counted: false }
     }
 
     fn inherited_bytes(self) -> u64 {
@@ -109,20 +112,19 @@ impl<'a> Sizes<'a> {
 
     pub fn of(&self, chunk: ChunkId) -> Size {
         if on(Mutant::BalanceByMeanSize) {
-            return Size::unshared(self.used_bytes / self.replicas);
+            return Size::guessed(self.used_bytes / self.replicas);
         }
-        let uncounted = || Size::unshared(largest_bytes(chunk, self.state).min(self.uncounted_bytes));
+        let uncounted = || Size::guessed(largest_bytes(chunk, self.state).min(self.uncounted_bytes));
         Size::of(chunk, self.state).unwrap_or_else(uncounted)
     }
 
     /// What a chunk adds to a server that has, or gets, the related clones that are here.
     pub fn beside_related_clones(&self, chunk: ChunkId) -> u64 {
-        let (size, chunks) = (self.of(chunk), self.state.chunks());
-        match chunks.ancestry().original_of(chunk) {
-            Some(original) if self.holds(original) && Size::of(chunk, self.state).is_some() => size.own_bytes,
-            // The nearest related clone before it brings what they have in common.
-            _ if self.related_clones(chunk, 0).next().is_none() => size.held_bytes,
-            _ => self.unshared_part(chunk, size),
+        let size = self.of(chunk);
+        // The nearest related clone before it brings what they have in common.
+        match self.is_compared_here(chunk, size) || self.related_clones(chunk, 0).next().is_some() {
+            true => self.unshared_part(chunk, size),
+            false => size.held_bytes,
         }
     }
 
@@ -186,12 +188,16 @@ impl<'a> Sizes<'a> {
 
     /// The bytes that a chunk has not inherited. If its count can't tell, it shares as much as this server's chunks do.
     fn unshared_part(&self, chunk: ChunkId, size: Size) -> u64 {
-        let original = self.state.chunks().ancestry().original_of(chunk);
-        let is_beside_original = original.is_some_and(|original| self.holds(original));
-        if size.inherited_bytes() > 0 || is_beside_original && Size::of(chunk, self.state).is_some() {
+        if size.inherited_bytes() > 0 || self.is_compared_here(chunk, size) {
             return size.own_bytes;
         }
         (size.held_bytes as f64 * self.used_bytes as f64 / self.held_bytes.max(1) as f64) as u64
+    }
+
+    /// Whether a chunk is counted and beside its original. Its count then tells what they share, even if that is nothing.
+    fn is_compared_here(&self, chunk: ChunkId, size: Size) -> bool {
+        let original = self.state.chunks().ancestry().original_of(chunk);
+        size.is_counted && original.is_some_and(|original| self.holds(original))
     }
 
     fn holds(&self, chunk: ChunkId) -> bool {

@@ -13,11 +13,11 @@ mod queue;
 mod reservations;
 
 pub use queue::{Queue, Urgency};
+pub use reservations::{REPORTED_WITHIN, Reservations};
 
 use super::coding::Task;
 use super::scheduler::{Priority, Source};
 use crate::state::SetChange;
-use reservations::Reservations;
 use roaring::RoaringTreemap;
 use shards::{ConnId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -335,7 +335,7 @@ impl WorkTable {
 
     /// Releases the space of work that has ended so long ago that the reports of its servers show it.
     pub fn release_reported(&mut self, now: Timestamp) {
-        let lasts = |chunk, is_job| {
+        let lasts = |_, chunk, is_job| {
             let lasts = |entry: &Entry| if is_job { entry.job.is_some() } else { entry.is_changing() };
             self.entries.get(&chunk).is_some_and(lasts)
         };

@@ -4,6 +4,7 @@
 //! The first try is always made: nobody knows how much a catch-up needs, and overwrites need nothing.
 
 use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::chunks::work::REPORTED_WITHIN;
 use crate::state::ChunkView;
 use roaring::RoaringTreemap;
 use shards::Timestamp;
@@ -45,7 +46,7 @@ impl FullTargets {
             let Some(server) = servers.get(cs) else { return false };
             let ago = now.since(refusals.last_at);
             refusals.free_bytes = refusals.free_bytes.min(server.free_bytes);
-            if ago < super::space::REPORTED_WITHIN {
+            if ago < REPORTED_WITHIN {
                 return true;
             }
             let room_bytes = server.room_for(Claim::Repair);

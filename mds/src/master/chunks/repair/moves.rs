@@ -122,6 +122,11 @@ impl Moves {
         self.planned.get(&chunk).is_some_and(|(batch, at)| *at >= self.batches[batch].begun)
     }
 
+    /// Whether a chunk is moving, or is yet to in this hop.
+    pub fn has_turn(&self, chunk: ChunkId) -> bool {
+        self.running.contains_key(&chunk) || self.is_next(chunk)
+    }
+
     pub fn is_idle(&self) -> bool {
         self.batches.is_empty() && self.running.is_empty() && self.settling.is_empty()
     }

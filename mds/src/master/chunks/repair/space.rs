@@ -8,17 +8,13 @@ use super::World;
 use crate::master::chunks::placement::claims::{is_duplicate, kept_replicas};
 use crate::master::chunks::placement::{Claim, CsView};
 use crate::master::chunks::sizes::Sizes;
-use crate::master::chunks::work::{Reason, WorkTable};
+use crate::master::chunks::work::{Reason, Reservations, WorkTable};
 use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
-use shards::Timestamp;
 use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
-use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
-/// Within this time a server's report shows what has changed.
-pub const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 const DROPS_PER_STEP: usize = 64;
 
 /// What a copy of a chunk from one server adds to another, or to one without its related clones.
@@ -34,42 +30,10 @@ pub fn admits(server: &CsView, claim: Claim, bytes: impl FnOnce() -> u64, work: 
     server.room_for(claim) > needed || on(Mutant::RepairFillsCluster)
 }
 
-struct Change {
-    bytes: u64,
-    /// `None` while it is in progress.
-    ended_at: Option<Timestamp>,
-}
-
-/// Deletions that the reports of their servers may not show yet.
-#[derive(Default)]
-struct Unreported(BTreeMap<(CsId, ChunkId), Change>);
-
-impl Unreported {
-    fn add(&mut self, cs: CsId, chunk: ChunkId, bytes: u64) {
-        self.0.insert((cs, chunk), Change { bytes, ended_at: None });
-    }
-
-    fn on(&self, cs: CsId) -> impl Iterator<Item = &Change> {
-        self.0.range((cs, ChunkId(0))..=(cs, ChunkId(u64::MAX))).map(|(_, change)| change)
-    }
-
-    fn bytes_on(&self, cs: CsId) -> u64 {
-        self.on(cs).map(|change| change.bytes).sum()
-    }
-
-    fn expire(&mut self, now: Timestamp, is_in_progress: impl Fn(CsId, ChunkId) -> bool) {
-        self.0.retain(|(cs, chunk), change| {
-            if change.ended_at.is_none() && !is_in_progress(*cs, *chunk) {
-                change.ended_at = Some(now);
-            }
-            change.ended_at.is_none_or(|at| now.since(at) < REPORTED_WITHIN)
-        });
-    }
-}
-
 #[derive(Default)]
 pub struct FreeSpace {
-    freed: Unreported,
+    /// Deletions that the reports of their servers may not show yet.
+    freed: Reservations,
     /// The chunks that had a duplicate on each server, and no better place for it, when they were last looked at.
     duplicates: BTreeMap<CsId, RoaringTreemap>,
 }
@@ -89,13 +53,13 @@ impl FreeSpace {
 
     /// Whether a server has duplicates to drop, or is deleting some.
     pub fn frees(&self, cs: CsId) -> bool {
-        self.duplicates.contains_key(&cs) || self.freed.on(cs).next().is_some()
+        self.duplicates.contains_key(&cs) || self.freed.has_any(cs)
     }
 
     /// Returns the changes that drop duplicates.
     pub fn step(&mut self, world: &World<'_>, work: &WorkTable) -> Vec<SetChange> {
         let chunks = world.state.chunks();
-        self.freed.expire(world.now, |cs, chunk| {
+        self.freed.expire(world.now, |cs, chunk, _| {
             chunks.deletions().contains(cs, chunk) || work.is_changing(chunk) && chunks.is_on(cs, chunk)
         });
         self.duplicates.retain(|cs, chunks| !chunks.is_empty() && world.servers.contains_key(cs));
@@ -118,7 +82,7 @@ impl FreeSpace {
                 let action = if view.primary() == Some(cs) {
                     SetAction::Yield { cs }
                 } else {
-                    self.freed.add(cs, chunk, bytes);
+                    self.freed.add(cs, chunk, false, bytes);
                     SetAction::Remove { cs, force: false }
                 };
                 changes.insert(chunk, SetChange { chunk, epoch: view.epoch, action });

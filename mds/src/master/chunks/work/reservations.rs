@@ -1,12 +1,12 @@
-//! The space that copies and jobs take on each server before its reports show it.
+//! The space that copies and jobs take or free on each server before its reports show it.
 
 use shards::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId};
 
-/// Within this time a server's report shows what was written.
-const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+/// Within this time a server's report shows what has changed.
+pub const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 
 struct Reservation {
     bytes: u64,
@@ -28,6 +28,10 @@ impl Reservations {
         all.map(|((.., is_job), reservation)| (*is_job, reservation))
     }
 
+    pub fn has_any(&self, cs: CsId) -> bool {
+        self.on(cs).next().is_some()
+    }
+
     pub fn bytes_on(&self, cs: CsId) -> u64 {
         self.on(cs).map(|(_, reservation)| reservation.bytes).sum()
     }
@@ -36,9 +40,9 @@ impl Reservations {
         self.on(cs).filter(|(is_job, reservation)| !is_job && reservation.ended_at.is_none()).count()
     }
 
-    pub fn expire(&mut self, now: Timestamp, lasts: impl Fn(ChunkId, bool) -> bool) {
-        self.0.retain(|(_, chunk, is_job), reservation| {
-            if reservation.ended_at.is_none() && !lasts(*chunk, *is_job) {
+    pub fn expire(&mut self, now: Timestamp, lasts: impl Fn(CsId, ChunkId, bool) -> bool) {
+        self.0.retain(|(cs, chunk, is_job), reservation| {
+            if reservation.ended_at.is_none() && !lasts(*cs, *chunk, *is_job) {
                 reservation.ended_at = Some(now);
             }
             reservation.ended_at.is_none_or(|at| now.since(at) < REPORTED_WITHIN)
