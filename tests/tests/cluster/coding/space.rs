@@ -106,8 +106,7 @@ fn snapshots_are_thawed_together_and_their_differences_stay_exact() {
 #[test]
 fn thin_data_stays_replicated_and_a_trimmed_line_goes_back() {
     let c = cluster("coding-thin", 6, "256M");
-    // A replica that moves while its chunk is forked would add a copy that is not the thaw's.
-    c.admin(&["set-config", "mds.encode.after=1", "mds.balance.margin=0"]);
+    c.admin(&["set-config", "mds.encode.after=1"]);
     let client = connect(&c);
     // Each row of 4+2 keeps one cell, and so all of its parity.
     let trim = |image: &mut Image| [0, 4 * MIB].into_iter().for_each(|row| image.zero(row, 3 * MIB));
