@@ -235,7 +235,7 @@ impl Master {
             Effect::ChunkBound { chunk } => {
                 self.announcements.bound(chunk);
                 self.forks.release(chunk, &self.registry, cx);
-                self.repair.forked(chunk, cx.state);
+                self.repair.forked(chunk, cx.state, cx.now());
             }
             Effect::RecoveryFinished => cx.command_all(&mut self.registry.conns(), &CsCommand::ReportAll),
             Effect::SessionEnded { client } => {

@@ -280,6 +280,23 @@ pub fn clones_fill_the_cluster(seed: u64, servers: usize, clones: usize) -> Resu
     disks.iter().try_for_each(|disk| disk.verify(cluster, EXTENTS))
 }
 
+/// Two drains are asked for at once, and the cluster can spare only one server.
+pub fn two_drains_begin_at_once(seed: u64) -> Result<(), String> {
+    let cluster = &mut cluster_of(seed, 4, 1 << 30)?;
+    // Each server holds some chunk.
+    for n in 0..16 {
+        let file = create(cluster, &format!("disk{n}"))?;
+        write(cluster, file, 0, EXTENT, 1)?;
+    }
+    [2, 3].into_iter().for_each(|n| cluster.remove_cs(n, false));
+    cluster.run_for(QUIET)?;
+    let state = cluster.newest_state().ok_or("no state")?;
+    match state.cluster().cs_list().filter(|(_, record)| !record.draining && !record.dropped).count() {
+        3 => Ok(()),
+        staying => Err(format!("{staying} servers are to hold three replicas")),
+    }
+}
+
 /// Fails unless at most a twentieth of all triples of servers are part of one of the sets.
 fn check_triples(sets: impl Iterator<Item = Vec<CsId>>, servers: usize) -> Result<(), String> {
     let mut fatal = BTreeSet::new();

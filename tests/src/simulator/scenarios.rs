@@ -117,6 +117,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
     ("200-clones-spread", |seed| super::placement::clones_spread(seed, 24, 200)),
     ("written-clones-keep-sharing", super::placement::written_clones_keep_sharing),
+    ("two-drains-begin-at-once", super::placement::two_drains_begin_at_once),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
     ("rack-of-a-full-cluster-is-lost", super::full_cluster::rack_of_a_full_cluster_is_lost),
     ("small-hosts-fill-up", super::domains::small_hosts_fill_up),

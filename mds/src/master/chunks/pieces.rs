@@ -8,7 +8,7 @@ pub enum Piece {
     Fragment(ChunkId),
 }
 
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub struct PieceCursor {
     /// The position of the server that it is at, and the last replica and fragment of that one that were visited.
     server: usize,

@@ -7,7 +7,7 @@ use super::coding::needs::Needs;
 use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
 use super::placement::{self, CsView};
 use super::repair::Repair;
-use crate::master::servers::Servers;
+use crate::master::servers::{Servers, members};
 use crate::server::{Context, Pace, Requester, Waiter};
 use crate::state::{ChunkView, CodingOp, Command, CsRecord, Internal, Refusal, SetAction, SetChange};
 use rehearsal::Rehearsal;
@@ -25,8 +25,12 @@ const FRAGMENTS_AT_ONCE: usize = 2048;
 #[derive(Default)]
 pub struct Removals {
     scans: DependenceScans,
-    /// By the servers that were asked about, with the time of the last try.
-    rehearsals: BTreeMap<Vec<CsId>, (Rehearsal, Timestamp)>,
+    /// By the servers that leave, so a rehearsal begins anew when another drain has begun meanwhile.
+    rehearsals: BTreeMap<Vec<CsId>, Rehearsal>,
+    /// The last one that has answered a request. A tool asks about all disks of a host, and then removes them one by one.
+    finished: Option<Rehearsal>,
+    /// The log entry of the last removal. The next one is judged by a state that has it.
+    last_index: u64,
     drops: BTreeMap<CsId, Dropping>,
 }
 
@@ -50,6 +54,9 @@ impl Removals {
         servers: Servers<'_>,
         cx: &mut Context<'_>,
     ) -> bool {
+        if servers.state.applied() < self.last_index {
+            return false;
+        }
         self.drops.retain(|_, dropping| servers.now.since(dropping.tried_at) < ABANDONED_AFTER);
         if !force || !self.drops.contains_key(&cs) {
             match self.may_remove(cs, force, servers, cx.pace) {
@@ -69,6 +76,7 @@ impl Removals {
             false => Internal::DrainCs { cs, draining: true },
         };
         cx.propose_for_admin(requester, op);
+        self.last_index = cx.consensus.last_index();
         true
     }
 
@@ -80,38 +88,49 @@ impl Removals {
         servers: Servers<'_>,
         pace: Pace,
     ) -> Option<Result<(), Refusal>> {
-        let room = if force { Ok(()) } else { self.rehearse(&[cs], servers, pace)? };
+        let leaving = leaving_with(&[cs], servers);
+        let room = if force { Ok(()) } else { self.rehearse(&leaving, servers, pace)? };
         let dependence = self.scans.advance(&[cs], servers, pace)?;
-        self.rehearsals.remove(&[cs][..]);
         let verdict = match force {
             true => can_drop(servers, cs, &dependence),
-            false => can_drain(servers, cs, room, &dependence),
+            false => {
+                self.finish(&leaving);
+                can_drain(servers, cs, room, &dependence)
+            }
         };
         Some(verdict.and_then(|()| super::coding::check_removal(cs, force, &dependence, servers)))
     }
 
-    /// Whether the others have room for all that these servers hold. `None` if the request has to be tried again.
+    /// Whether the others have room for all that these and the draining servers hold. `None` if the request has to be tried again.
     pub fn drains_fit(
         &mut self,
         of: &[CsId],
         servers: Servers<'_>,
         pace: Pace,
     ) -> Option<Result<(), Refusal>> {
-        // A request may name a server twice, or any number that don't exist.
-        let of: Vec<CsId> =
-            servers.state.cluster().cs_list().map(|(cs, _)| cs).filter(|cs| of.contains(cs)).collect();
-        let room = self.rehearse(&of, servers, pace)?;
-        self.rehearsals.remove(&of);
-        Some(room)
+        let leaving = leaving_with(of, servers);
+        self.rehearse(&leaving, servers, pace).inspect(|_| self.finish(&leaving))
     }
 
     /// The rehearsal stays, so that a request which has other checks to wait for does not begin it anew.
-    fn rehearse(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Result<(), Refusal>> {
-        self.rehearsals.retain(|_, (_, tried_at)| servers.now.since(*tried_at) < ABANDONED_AFTER);
-        let begin = || (Rehearsal::new(of, servers), servers.now);
-        let (rehearsal, tried_at) = self.rehearsals.entry(of.to_vec()).or_insert_with(begin);
-        *tried_at = servers.now;
-        Some(has_room(of, rehearsal.advance(servers, pace)?))
+    fn rehearse(
+        &mut self,
+        leaving: &[CsId],
+        servers: Servers<'_>,
+        pace: Pace,
+    ) -> Option<Result<(), Refusal>> {
+        self.rehearsals.retain(|_, rehearsal| servers.now.since(rehearsal.tried_at) < ABANDONED_AFTER);
+        if self.finished.as_ref().is_some_and(|finished| finished.shows_room_for(leaving, servers)) {
+            self.rehearsals.remove(leaving);
+            return Some(Ok(()));
+        }
+        let rehearsal =
+            self.rehearsals.entry(leaving.to_vec()).or_insert_with(|| Rehearsal::new(leaving, servers));
+        Some(has_room(leaving, rehearsal.advance(servers, pace)?))
+    }
+
+    fn finish(&mut self, leaving: &[CsId]) {
+        self.finished = self.rehearsals.remove(leaving).or(self.finished.take());
     }
 
     /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is
@@ -164,6 +183,14 @@ impl Dropping {
         fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
         Some(Internal::Coding(Box::new(CodingOp::Lose { cs, fragments })))
     }
+}
+
+/// These servers and those that are being drained, in order. A request may name a server twice, or any number that don't exist.
+fn leaving_with(asked: &[CsId], servers: Servers<'_>) -> Vec<CsId> {
+    members(servers.state)
+        .filter(|(cs, record)| record.draining || asked.contains(cs))
+        .map(|(cs, _)| cs)
+        .collect()
 }
 
 /// A draining server may have lost replicas to this very request, under an earlier master.

@@ -139,6 +139,7 @@ pub struct Repair {
     progress: Progress,
     rebalancer: Rebalancer,
     primary_roles: PrimaryRoles,
+    primaries_moved: u64,
     priority_chunks: PriorityChunks,
     senders: Senders,
     space: FreeSpace,
@@ -297,8 +298,8 @@ impl Repair {
     }
 
     /// A file has got a chunk, which may be a fork.
-    pub fn forked(&mut self, chunk: ChunkId, state: &State) {
-        self.rebalancer.forked(chunk, world::max_forks(state), state);
+    pub fn forked(&mut self, chunk: ChunkId, state: &State, now: Timestamp) {
+        self.rebalancer.forked(chunk, world::max_forks(state), state, now);
     }
 
     /// A server has no space for a write to this chunk. Returns whether moves will change that.
@@ -336,7 +337,7 @@ impl Repair {
 
     /// How many leads have followed a writer under this master.
     pub fn primaries_moved(&self) -> u64 {
-        self.primary_roles.moved()
+        self.primaries_moved
     }
 
     fn is_move(&self, chunk: ChunkId) -> bool {
@@ -349,7 +350,7 @@ impl Repair {
         else {
             return None;
         };
-        self.primary_roles.count_move();
+        self.primaries_moved += 1;
         Some((client, file))
     }
 
@@ -411,6 +412,7 @@ impl Repair {
         if !self.is_idle() || !self.news.is_empty() || !self.work.unplaceable().is_empty() {
             self.calm_at = None;
         }
+        world.pool.visits().take_weight(); // Those of others, since the last step.
         self.priority_chunks.expire(world.now);
         self.work.release_reported(world.now);
         for cs in self.full_targets.take_relieved(world.servers, world.now) {
@@ -723,19 +725,19 @@ impl Repair {
             self.calm_at = Some(world.version());
             self.scan_round.begin(world.state.chunks().count() as usize);
         }
-        let weight = |chunk| world.state.chunks().weight_of(chunk);
-        let chunks =
-            self.scan_round.go_on_within(budget, weight, |after| world.state.chunks().ids_after(after));
-        for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
+        let mut round = std::mem::take(&mut self.scan_round);
+        let behind = |after| world.state.chunks().ids_after(after);
+        round.visit(budget, behind, |chunk| {
+            let Some(view) = world.state.chunk(chunk) else { return 1 };
             self.rebalancer.note(&view, world);
-            let is_known = self.work.is_undecided(view.chunk)
-                || matches!(self.stage(view.chunk), Stage::Waiting | Stage::WithoutPlace);
-            let is_wanting = !is_known && world.wants(&view);
-            if is_wanting {
-                self.look(&view, world);
+            let is_known = self.work.is_undecided(chunk)
+                || matches!(self.stage(chunk), Stage::Waiting | Stage::WithoutPlace);
+            if is_known || self.look_if_wanting(Some(view), world) {
+                self.calm_at = None;
             }
-            self.calm_at.take_if(|_| is_known || is_wanting);
-        }
+            world.weight_of(chunk)
+        });
+        self.scan_round = round;
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);
             self.scanned = true;
@@ -750,14 +752,11 @@ impl Repair {
             let is_away = |(cs, _): &(CsId, Round)| !world.fitness(*cs).serves_repair();
             let next = self.news.iter().position(is_away).unwrap_or(0);
             let Some((cs, mut round)) = self.news.remove(next) else { return };
-            let weight = |chunk| world.state.chunks().weight_of(chunk);
-            let chunks =
-                round.go_on_within(budget, weight, |after| world.state.chunks().on_server(cs, after));
-            for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
-                if world.wants(&view) {
-                    self.look(&view, world);
-                }
-            }
+            let behind = |after| world.state.chunks().on_server(cs, after);
+            round.visit(budget, behind, |chunk| {
+                self.look_if_wanting(world.state.chunk(chunk), world);
+                world.weight_of(chunk)
+            });
             if !round.is_over() {
                 self.news.push_back((cs, round));
             }
@@ -773,11 +772,8 @@ impl Repair {
                 && let Some(chunk) = unread.min().map(ChunkId)
             {
                 unread.remove(chunk.0);
-                *budget = budget.saturating_sub(chunks.weight_of(chunk));
-                let view = world.state.chunk(chunk).filter(|_| !self.work.is_queued(chunk));
-                if let Some(view) = view.filter(|view| world.wants(view)) {
-                    self.look(&view, world);
-                }
+                self.look_if_wanting(world.state.chunk(chunk).filter(|_| !self.work.is_queued(chunk)), world);
+                *budget = budget.saturating_sub(world.weight_of(chunk));
             }
         }
         self.inherited = Some(inherited);
@@ -785,17 +781,22 @@ impl Repair {
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.
     fn try_unplaceable(&mut self, world: &World<'_>) {
-        let behind = |after: ChunkId| chunks_behind(self.work.unplaceable(), after);
-        for chunk in self.unplaceable_round.go_on_within(
-            &mut { UNPLACEABLE_PER_STEP },
-            |chunk| world.looks_for(chunk),
-            behind,
-        ) {
+        let mut checks = UNPLACEABLE_PER_STEP;
+        while checks > 0
+            && let Some(chunk) =
+                self.unplaceable_round.go_on(1, |after| chunks_behind(self.work.unplaceable(), after)).pop()
+        {
             match world.state.chunk(chunk) {
                 Some(view) => self.look(&view, world),
                 None => self.forget(chunk),
             }
+            checks = checks.saturating_sub(world.looks_for(chunk));
         }
+    }
+
+    /// Returns whether the chunk needs something.
+    fn look_if_wanting(&mut self, view: Option<ChunkView>, world: &World<'_>) -> bool {
+        view.filter(|view| world.wants(view)).map(|view| self.look(&view, world)).is_some()
     }
 
     /// Queues a chunk, the earlier the fewer of its replicas are up. One that can wait is left to a later scan while very

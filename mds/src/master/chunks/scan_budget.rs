@@ -5,6 +5,7 @@
 //! next tick on.
 
 use crate::state::State;
+use std::cell::Cell;
 use wire::ChunkId;
 
 /// What a base adds to the weight of a chunk, in a scan that reads the base and what the files ask of it.
@@ -18,6 +19,33 @@ pub fn take_with_bases(
 ) -> Vec<ChunkId> {
     let of_base = |chunk| state.chunks().coded().base_link(chunk).map_or(0, |_| WEIGHT_OF_BASE);
     state.chunks().spend_on(chunks, budget, of_base)
+}
+
+/// So many visits take as long as reading a chunk that is not shared.
+const VISITS_PER_WEIGHT: usize = 16;
+
+/// The servers and related clones that searches have visited. Most chunks need no search and a few need many, so no weight
+/// can tell that beforehand. A loop with a budget pays for them afterwards.
+#[derive(Default)]
+pub struct Visits {
+    all: Cell<usize>,
+    paid: Cell<usize>,
+}
+
+impl Visits {
+    pub fn count<I: Iterator>(&self, visited: I) -> impl Iterator<Item = I::Item> {
+        visited.inspect(|_| self.all.set(self.all.get() + 1))
+    }
+
+    /// The weight of those since the last call.
+    pub fn take_weight(&self) -> usize {
+        (self.all.get() - self.paid.replace(self.all.get())) / VISITS_PER_WEIGHT
+    }
+
+    #[cfg(test)]
+    pub fn all(&self) -> usize {
+        self.all.get()
+    }
 }
 
 #[derive(Default)]

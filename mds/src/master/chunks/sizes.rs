@@ -3,6 +3,7 @@
 //! The state has the primary's last count of each chunk (docs/internals/space.md), so a size costs a few lookups. Where a count
 //! leaves doubt, a move is taken to free little and to take much: then no move looks better than it is.
 
+use super::scan_budget::Visits;
 use crate::master::servers::Servers;
 use crate::state::{BaseRecord, Stage, State, queries};
 use shards::mutant::{Mutant, on};
@@ -86,6 +87,8 @@ impl Cost {
 #[derive(Clone, Copy)]
 pub struct Sizes<'a> {
     state: &'a State,
+    /// Counts the related clones that are looked at.
+    visits: &'a Visits,
     cs: CsId,
     used_bytes: u64,
     /// What its replicas would take if they shared nothing.
@@ -97,12 +100,12 @@ pub struct Sizes<'a> {
 
 impl<'a> Sizes<'a> {
     /// A chunk without a count is as large as it can be. For moves that can wait, and must not be undone.
-    pub fn on(cs: CsId, servers: Servers<'a>) -> Sizes<'a> {
+    pub fn on(cs: CsId, servers: Servers<'a>, visits: &'a Visits) -> Sizes<'a> {
         let (state, space) = (servers.state, servers.registry.space(cs));
         let (used_bytes, held_bytes) = (space.used_bytes(), space.used_bytes() + space.shared_bytes);
         // A dead server does not report that it holds less and less.
         let replicas = state.chunks().replica_count(cs).max(space.chunks).max(1);
-        Sizes { state, cs, used_bytes, held_bytes, replicas, uncounted_bytes: used_bytes }
+        Sizes { state, visits, cs, used_bytes, held_bytes, replicas, uncounted_bytes: used_bytes }
     }
 
     /// A chunk without a count has the server's mean size. For copies that have to be made.
@@ -130,7 +133,11 @@ impl<'a> Sizes<'a> {
 
     /// The cost of moving these chunks, in the order of their family, to a server. Without one: to any that lacks their family.
     pub fn cost(&self, chunks: &[ChunkId], to: Option<CsId>) -> Cost {
-        Cost { freed: self.freed(chunks) as f64, taken: self.taken(chunks, to).iter().sum::<u64>() as f64 }
+        Cost { freed: self.freed(chunks) as f64, taken: self.all_taken(chunks, to) as f64 }
+    }
+
+    pub fn all_taken(&self, chunks: &[ChunkId], to: Option<CsId>) -> u64 {
+        self.taken(chunks, to).iter().sum()
     }
 
     /// What each chunk adds to the target, after those before it.
@@ -148,7 +155,7 @@ impl<'a> Sizes<'a> {
                 Some(original) if moved.contains(&original) || is_on_both(&original) => size.held_bytes,
                 Some(original) => {
                     let there = brought.entry(original).or_insert_with(|| {
-                        let siblings = self.forks(original).filter(is_on_both);
+                        let siblings = to.into_iter().flat_map(|_| self.forks(original)).filter(is_on_both);
                         siblings.map(|sibling| self.of(sibling).inherited_bytes()).max().unwrap_or(0)
                     });
                     std::mem::replace(there, size.inherited_bytes().max(*there))
@@ -170,7 +177,7 @@ impl<'a> Sizes<'a> {
             || near.any(|other| !moved.contains(&other))
             || self.related_clones(last, 1).any(|other| !moved.contains(&other));
         if !leaves_some {
-            return self.taken(chunks, None).iter().sum();
+            return self.all_taken(chunks, None);
         }
         // How much of each moved chunk its forks keep here. A fork is younger than its original.
         let mut kept = BTreeMap::<ChunkId, u64>::new();
@@ -205,12 +212,12 @@ impl<'a> Sizes<'a> {
     }
 
     fn forks(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
-        self.state.chunks().ancestry().forks_of(original).take(REACH)
+        self.visits.count(self.state.chunks().ancestry().forks_of(original).take(REACH))
     }
 
     /// Those on this server, before the chunk (0) or after it (1).
     fn related_clones(&self, chunk: ChunkId, side: usize) -> impl Iterator<Item = ChunkId> {
         let sides = self.state.chunks().families().related_clones(chunk).into_iter();
-        sides.skip(side).take(1).flatten().take(REACH).filter(|other| self.holds(*other))
+        self.visits.count(sides.skip(side).take(1).flatten().take(REACH)).filter(|other| self.holds(*other))
     }
 }

@@ -55,7 +55,7 @@ impl CsView {
 /// domain, such replicas are all the redundancy there is, and don't count.
 pub fn is_duplicate(server: &CsView, set: &[&CsView], policy: &Policy, pool: &Pool) -> bool {
     is_domain_full(server, set, policy)
-        && pool.servers().values().any(|other| !are_together(other, server, policy.domain))
+        && pool.search().any(|other| !are_together(other, server, policy.domain))
 }
 
 /// The replicas that a chunk keeps however short space is: one copy could not be repaired.
@@ -102,7 +102,7 @@ impl Missing<'_> {
             return chosen;
         }
         let within_margins: Vec<&CsView> =
-            pool.servers().values().filter(|server| pool.is_well(server) && fits(server)).collect();
+            pool.search().filter(|server| pool.is_well(server) && fits(server)).collect();
         choose(&within_margins, self.policy, 1, 1, self.beside, random)?.pop()
     }
 }

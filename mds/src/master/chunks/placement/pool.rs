@@ -10,6 +10,7 @@ use super::{
     Claim, CsView, Deviation, UNDERFULL, are_together, choose, is_crowded, is_domain_full, pick, weight,
     without,
 };
+use crate::master::chunks::scan_budget::Visits;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,6 +77,7 @@ pub struct Pool {
     ring_positions: BTreeMap<CsId, RingPosition>,
     /// Computed when they are first needed.
     copysets: RefCell<BTreeMap<Class, Option<Arc<Copysets>>>>,
+    visits: Visits,
 }
 
 impl Pool {
@@ -102,6 +104,15 @@ impl Pool {
 
     pub fn servers(&self) -> &BTreeMap<CsId, CsView> {
         &self.servers
+    }
+
+    /// All servers, for a search on behalf of one chunk.
+    pub fn search(&self) -> impl Iterator<Item = &CsView> {
+        self.visits.count(self.servers.values())
+    }
+
+    pub fn visits(&self) -> &Visits {
+        &self.visits
     }
 
     pub fn max_partners(&self) -> usize {
@@ -216,7 +227,7 @@ impl Pool {
 
     /// All that may take new chunks.
     pub fn candidates(&self) -> impl Iterator<Item = &CsView> {
-        self.tiers.values().flat_map(|tier| &tier.candidates).map(|cs| &self.servers[cs])
+        self.visits.count(self.tiers.values().flat_map(|tier| &tier.candidates).map(|cs| &self.servers[cs]))
     }
 
     /// The hosts of a tier's candidates, or of all if it has none. It reads them all.

@@ -295,7 +295,7 @@ impl Balance {
             is_neighbour: neighbours.contains(&to),
             purpose: donor.purpose,
         };
-        let sizes = planner.sizes_on(from);
+        let sizes = world.sizes_on(from);
         let smallest = Cost::unshared(sizes.beside_related_clones(chunk).max(1) as f64);
         let mut offers = targets
             .iter()
@@ -312,9 +312,9 @@ impl Balance {
         else {
             return Outcome::Busy;
         };
+        // Small overlays follow too: a thaw shares extents only with a related clone on the same server.
         let follows = |related_clone: &ChunkView| {
-            is_worth_moving(related_clone, world.state)
-                && keeps_policy(related_clone, from, to, world)
+            keeps_policy(related_clone, from, to, world)
                 && (copysets.is_none() || has_set(related_clone, &set))
         };
         let related_clones = planner.related_clones_on(chunk, from, follows);

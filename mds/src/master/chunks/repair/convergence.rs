@@ -77,8 +77,8 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     if chunks.is_empty() {
         return true;
     }
-    let sizes = planner.sizes_on(set[0]);
-    let taken = sizes.cost(&chunks, None).taken;
+    let sizes = world.sizes_on(set[0]);
+    let taken = sizes.all_taken(&chunks, None) as f64;
     let levels = &planner.levels;
     let has_room = |to: &CsView| {
         levels.get(to.cs).is_some_and(|level| {

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - a chunk is in one batch at most, and makes one move at a time;
+//! - a fork that is made of a chunk in a batch joins that batch;
 //! - a batch goes on while other work is pending, and skips a chunk that can't move. So whoever waits for it does not wait
 //!   for long;
 //! - a chunk is never farther from its policy after a move than before, except for the tier if that is full.
@@ -13,7 +14,7 @@ use super::{World, source_of};
 use crate::master::chunks::placement::{CsView, Deviation};
 use crate::master::chunks::scheduler::{Flow, Flows, Priority, Scheduler};
 use crate::master::chunks::work::{Reason, WorkTable};
-use crate::state::ChunkView;
+use crate::state::{ChunkView, State};
 use shards::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -208,6 +209,34 @@ impl Moves {
         let batch =
             Batch { chunks, hops: hops.into(), begun: 0, priority, progressed_at: launcher.world.now };
         self.advance_batch(self.next_batch, batch, launcher);
+    }
+
+    /// Lets a new fork make the moves that its original has ahead. It would otherwise keep all that they share on the old server.
+    pub fn follow(&mut self, fork: ChunkId, state: &State, now: Timestamp) {
+        let Some(original) = state.chunks().ancestry().original_of(fork).filter(|_| !self.contains(fork))
+        else {
+            return;
+        };
+        if let Some(&(hop, priority)) = self.running.get(&original) {
+            let hop = Hop { flow: Flow::default(), ..hop };
+            // Made on both servers, the fork only has to give up the same replica as its original.
+            if state.chunks().is_on(hop.from, fork) && state.chunks().is_on(hop.to, fork) {
+                self.running.insert(fork, (hop, priority));
+            }
+            // A batch is forgotten when its last move has begun.
+            if !self.planned.contains_key(&original) {
+                let hops = [BatchHop { rest: hop, taken_bytes: vec![0] }].into();
+                self.next_batch += 1;
+                self.planned.insert(original, (self.next_batch, 0));
+                let batch = Batch { chunks: vec![original], hops, begun: 1, priority, progressed_at: now };
+                self.batches.insert(self.next_batch, batch);
+            }
+        }
+        let Some(&(number, _)) = self.planned.get(&original) else { return };
+        let batch = self.batches.get_mut(&number).expect("a planned chunk has a batch");
+        self.planned.insert(fork, (number, batch.chunks.len()));
+        batch.chunks.push(fork);
+        batch.hops.iter_mut().for_each(|hop| hop.taken_bytes.push(0));
     }
 
     /// Gives the batch of a chunk this priority, if its own is lower.

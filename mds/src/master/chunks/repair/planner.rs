@@ -37,9 +37,10 @@ pub struct RelatedClones {
 }
 
 impl<'a> Planner<'a, '_> {
-    /// Uses up one look. `None` if none is left.
+    /// Uses up one look, and pays for the searches of the last one. `None` if none is left.
     pub fn look(&mut self) -> Option<()> {
-        self.checks.checked_sub(1).map(|left| self.checks = left)
+        self.checks = self.checks.checked_sub(1)?.saturating_sub(self.world.pool.visits().take_weight());
+        Some(())
     }
 
     /// Whether a move of a chunk may be planned. One that is not urgent begins when a conversion has ended.
@@ -82,10 +83,6 @@ impl<'a> Planner<'a, '_> {
         branches.iter_mut().for_each(|branch| branch.retain(follows));
         branches.retain(|branch| !branch.is_empty());
         RelatedClones { branches, count: chunks.len(), family }
-    }
-
-    pub fn sizes_on(&self, cs: CsId) -> Sizes<'a> {
-        Sizes::on(cs, self.world.at_present())
     }
 
     /// Plans that the chunks make these steps. `sizes` gives those that the moves were judged by.

@@ -41,7 +41,6 @@ pub struct PrimaryRoles {
     files: BTreeMap<FileId, WrittenFile>,
     troubles: RecentTroubles,
     next_step: Timestamp,
-    moved: u64,
 }
 
 #[derive(Default)]
@@ -144,16 +143,6 @@ impl PrimaryRoles {
             }
             written.writer.matters(world.now)
         });
-    }
-
-    /// A proposed change was applied. The next sweeps find the chunks of those that were not.
-    pub(super) fn count_move(&mut self) {
-        self.moved += 1;
-    }
-
-    /// How many leads this master has moved.
-    pub(super) fn moved(&self) -> u64 {
-        self.moved
     }
 }
 

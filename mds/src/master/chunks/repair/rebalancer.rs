@@ -20,7 +20,6 @@ use super::planner::{Planner, has_set};
 use super::spread::Spread;
 use crate::master::chunks::placement::{Availability, CsView, Random};
 use crate::master::chunks::scheduler::Priority;
-use crate::master::chunks::sizes::{Cost, Sizes};
 use crate::master::files::trash;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
@@ -78,8 +77,11 @@ impl Rebalancer {
         self.spread.note(view.chunk, world);
     }
 
-    pub fn forked(&mut self, fork: ChunkId, max_forks: usize, state: &State) {
-        self.spread.forked(fork, max_forks, state);
+    pub fn forked(&mut self, fork: ChunkId, max_forks: usize, state: &State, now: Timestamp) {
+        // The forks of a widely used template are meant to part from it.
+        if !self.spread.forked(fork, max_forks, state) {
+            self.moves.follow(fork, state, now);
+        }
     }
 
     /// The chunk does not exist any more.
@@ -101,10 +103,10 @@ impl Rebalancer {
         if self.moves.contains(view.chunk) {
             return true;
         }
-        let cost = Sizes::on(full.cs, world.at_present()).expected().cost(&[view.chunk], None);
+        let bytes = world.sizes_on(full.cs).expected().all_taken(&[view.chunk], None);
         // One that can't move now will when its set is complete again.
         if view.policy.minimum < MAX_REPLICAS as u8
-            && refuge(view, full, cost, &|_| true, world, random).is_some()
+            && refuge(view, full, bytes, &|_| true, world, random).is_some()
         {
             if self.blocked.len() < MAX_BLOCKED {
                 self.blocked.insert(view.chunk);
@@ -112,7 +114,7 @@ impl Rebalancer {
             return true;
         }
         self.moves.frees(full.cs)
-            || awaits_refuge(view, full, cost, world)
+            || awaits_refuge(view, full, bytes, world)
             || self.awaits_reports(view, full, world)
     }
 
@@ -189,27 +191,27 @@ fn fullest<'a>(view: &ChunkView, world: &'a World<'_>) -> Option<&'a CsView> {
 fn refuge(
     view: &ChunkView,
     full: &CsView,
-    cost: Cost,
+    bytes: u64,
     accepts: &dyn Fn(CsId) -> bool,
     world: &World<'_>,
     random: Random,
 ) -> Option<CsId> {
     let rest = world.views(view.in_sync().filter(|cs| *cs != full.cs));
     let fits =
-        |to: &CsView| is_roomier(to, full, cost) && accepts(to.cs) && keeps_policy(view, full.cs, to, world);
+        |to: &CsView| is_roomier(to, full, bytes) && accepts(to.cs) && keeps_policy(view, full.cs, to, world);
     world.pool.replacement(&view.policy, view.policy.normal.into(), &rest, &fits, random)
 }
 
-fn is_roomier(to: &CsView, full: &CsView, cost: Cost) -> bool {
-    to.room_bytes() as f64 > cost.taken && to.free_bytes as f64 > full.free_bytes as f64 + 2.0 * cost.taken
+fn is_roomier(to: &CsView, full: &CsView, bytes: u64) -> bool {
+    to.room_bytes() > bytes && to.free_bytes > full.free_bytes + 2 * bytes
 }
 
 /// Whether a server that is restarting, slow or in maintenance could take the chunk afterwards.
-fn awaits_refuge(view: &ChunkView, full: &CsView, cost: Cost, world: &World<'_>) -> bool {
+fn awaits_refuge(view: &ChunkView, full: &CsView, bytes: u64, world: &World<'_>) -> bool {
     let absent = world.pool.restricted().filter(|cs| world.pool.availability(*cs) != Availability::Gone);
     world.views(absent).into_iter().any(|to| {
         // A new master does not know the space of a server that is down.
-        let has_room = to.total_bytes == 0 || is_roomier(to, full, cost);
+        let has_room = to.total_bytes == 0 || is_roomier(to, full, bytes);
         has_room && !to.leaving && keeps_policy(view, full.cs, to, world)
     })
 }
@@ -225,13 +227,13 @@ fn unblock(chunk: ChunkId, planner: &mut Planner<'_, '_>) {
         planner.related_clones_on(chunk, full.cs, |related_clone| has_set(related_clone, &set));
     let mut branch =
         related_clones.branches.into_iter().find(|branch| branch.contains(&chunk)).unwrap_or_default();
-    let sizes = planner.sizes_on(full.cs).expected();
+    let sizes = world.sizes_on(full.cs).expected();
     // The writer waits, so its chunk goes first.
     branch.reverse();
     for chunks in [branch, vec![chunk]].into_iter().filter(|chunks| !chunks.is_empty()) {
-        let (cost, levels) = (sizes.cost(&chunks, None), &planner.levels);
-        let fits = |to: CsId| levels.get(to).is_some_and(|level| level.fits(cost.taken, 1.0));
-        if let Some(to) = refuge(&view, full, cost, &fits, world, planner.random) {
+        let (bytes, levels) = (sizes.all_taken(&chunks, None), &planner.levels);
+        let fits = |to: CsId| levels.get(to).is_some_and(|level| level.fits(bytes as f64, 1.0));
+        if let Some(to) = refuge(&view, full, bytes, &fits, world, planner.random) {
             return planner.add(chunks, &[(full.cs, to)], sizes, Priority::Drain);
         }
     }

@@ -26,27 +26,26 @@ impl Round {
         most: usize,
         behind: impl Fn(ChunkId) -> I,
     ) -> Vec<ChunkId> {
-        self.go_on_within(&mut { most }, |_| 1, behind)
+        let mut chunks = Vec::new();
+        self.visit(&mut { most }, behind, |chunk| {
+            chunks.push(chunk);
+            1
+        });
+        chunks
     }
 
-    /// The same until their weights have used the budget up.
-    pub fn go_on_within<I: Iterator<Item = ChunkId>>(
+    /// Visits the next chunks until the budget is used up. Each visit returns its work.
+    pub fn visit<I: Iterator<Item = ChunkId>>(
         &mut self,
         budget: &mut usize,
-        weight: impl Fn(ChunkId) -> usize,
         behind: impl Fn(ChunkId) -> I,
-    ) -> Vec<ChunkId> {
-        let (mut next, mut chunks) = (behind(self.after).chain(behind(ChunkId(0))), Vec::new());
+        mut visit: impl FnMut(ChunkId) -> usize,
+    ) {
+        let mut next = behind(std::mem::take(&mut self.after)).chain(behind(ChunkId(0)));
         while *budget > 0 && self.left > 0 {
-            let Some(chunk) = next.next() else {
-                self.left = 0;
-                break;
-            };
-            (*budget, self.left) = (budget.saturating_sub(weight(chunk)), self.left - 1);
-            chunks.push(chunk);
+            let Some(chunk) = next.next() else { return self.left = 0 };
+            (*budget, self.left, self.after) = (budget.saturating_sub(visit(chunk)), self.left - 1, chunk);
         }
-        self.after = chunks.last().copied().unwrap_or_default();
-        chunks
     }
 }
 

@@ -7,7 +7,6 @@
 use super::World;
 use crate::master::chunks::placement::claims::{is_duplicate, kept_replicas};
 use crate::master::chunks::placement::{Claim, CsView};
-use crate::master::chunks::sizes::Sizes;
 use crate::master::chunks::work::{Reason, Reservations, WorkTable};
 use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
@@ -19,7 +18,7 @@ const DROPS_PER_STEP: usize = 64;
 
 /// What a copy of a chunk from one server adds to another, or to one without its related clones.
 pub fn copy_bytes(chunk: ChunkId, from: CsId, to: Option<CsId>, world: &World<'_>) -> u64 {
-    Sizes::on(from, world.at_present()).expected().taken(&[chunk], to)[0]
+    world.sizes_on(from).expected().all_taken(&[chunk], to)
 }
 
 /// Whether the recent copies and jobs on a server leave room for another copy. One that may use the last space has to fit
@@ -64,19 +63,20 @@ impl FreeSpace {
         });
         self.duplicates.retain(|cs, chunks| !chunks.is_empty() && world.servers.contains_key(cs));
         let mut changes = BTreeMap::new();
-        let mut checks = 0..DROPS_PER_STEP;
+        let mut checks = DROPS_PER_STEP;
         for (&cs, duplicates) in &mut self.duplicates {
             let server = &world.servers[&cs];
             let mut free_bytes = server.free_bytes + self.freed.bytes_on(cs);
             while free_bytes <= server.floor_bytes(Claim::Rebalance)
                 && let Some(chunk) = duplicates.min().map(ChunkId)
-                && checks.next().is_some()
+                && checks > 0
             {
+                checks = checks.saturating_sub(1 + world.pool.visits().take_weight() / 4);
                 duplicates.remove(chunk.0);
                 let is_free = work.admits(chunk, Reason::Duplicate) && !changes.contains_key(&chunk);
                 let view = world.state.chunk(chunk).filter(|view| is_free && can_spare(view, cs, world));
                 let Some(view) = view else { continue };
-                let bytes = Sizes::on(cs, world.at_present()).expected().freed(&[chunk]);
+                let bytes = world.sizes_on(cs).expected().freed(&[chunk]);
                 free_bytes += bytes;
                 // A primary passes the primary role on first. The chunk is looked at again then.
                 let action = if view.primary() == Some(cs) {

@@ -117,18 +117,18 @@ fn is_first(chunk: ChunkId, state: &State) -> bool {
 }
 
 impl Spread {
-    /// A fork has been made.
-    pub fn forked(&mut self, fork: ChunkId, max_forks: usize, state: &State) {
+    /// A fork has been made. Returns whether it is one of many of a template.
+    pub fn forked(&mut self, fork: ChunkId, max_forks: usize, state: &State) -> bool {
         let [mut before, _] = state.chunks().families().related_clones(fork);
         // What a disk leaves to its snapshots is not forked again.
         let is_template =
             |original: &ChunkId| is_first(*original, state) || queries::is_writable(state, *original);
-        if let Some(original) =
-            before.next().filter(|original| is_large(fork, max_forks, state) && is_template(original))
-        {
-            self.forked.insert(original);
-            self.family_scan.request(original);
-        }
+        let template =
+            before.next().filter(|original| is_large(fork, max_forks, state) && is_template(original));
+        let Some(template) = template else { return false };
+        self.forked.insert(template);
+        self.family_scan.request(template);
+        true
     }
 
     /// The scan has met a chunk.
@@ -180,6 +180,7 @@ impl Spread {
             }
             if is_whole || walk.is_counted {
                 self.plan_part(&mut walk, branches, planner);
+                budget = budget.saturating_sub(planner.world.pool.visits().take_weight() * MEMBERS_PER_CHECK);
             }
             let is_at_end = walk.position == walk.family.members.len();
             if is_at_end && !is_whole && !walk.is_counted {
@@ -321,13 +322,12 @@ impl Layout {
         let set: Vec<CsId> = view.in_sync().collect();
         let leavers: Vec<CsId> = set.iter().copied().filter(|cs| self.count(*cs) >= self.limit).collect();
         let Some(&from) = leavers.first() else { return false };
-        let sizes = planner.sizes_on(from).expected();
-        let cost = sizes.cost(&[original], None);
+        let sizes = world.sizes_on(from).expected();
+        let taken = sizes.all_taken(&[original], None) as f64;
         let levels = &planner.levels;
         let target = [self.limit / 4, self.limit / 2, self.limit * 3 / 4].into_iter().find_map(|most| {
             let fits = |to: &CsView| {
-                self.count(to.cs) <= most
-                    && levels.get(to.cs).is_some_and(|to| to.fits_rebalancing(cost.taken))
+                self.count(to.cs) <= most && levels.get(to.cs).is_some_and(|to| to.fits_rebalancing(taken))
             };
             world.pool.relocation(&view.policy, &set, &leavers, &fits, planner.random)
         });
@@ -386,7 +386,7 @@ impl Layout {
         }
         let (set, policy, from) = (tip.in_sync().collect::<Vec<CsId>>(), tip.policy, *leavers.first()?);
         let chunks: Vec<ChunkId> = group.iter().flat_map(|at| &self.branches[*at].chunks).copied().collect();
-        let sizes = planner.sizes_on(from).expected();
+        let sizes = world.sizes_on(from).expected();
         let cost = sizes.cost(&chunks, None);
         let levels = &planner.levels;
         let fits = |to: &CsView| {

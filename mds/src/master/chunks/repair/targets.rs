@@ -104,7 +104,7 @@ fn find_place(
     let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
     let has_space =
         |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.fitness(c.cs).serves_repair();
-    let candidates: Vec<&CsView> = world.servers.values().filter(|c| is_new(c) && has_space(c)).collect();
+    let candidates: Vec<&CsView> = world.pool.search().filter(|c| is_new(c) && has_space(c)).collect();
     placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?.pop()
 }
 

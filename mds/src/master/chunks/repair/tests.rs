@@ -130,7 +130,7 @@ impl Bench {
             match effect {
                 crate::state::Effect::SetChanged { view } => self.repair.look_at(view.chunk, &self.state),
                 crate::state::Effect::ChunkBound { chunk } => {
-                    self.repair.rebalancer.forked(*chunk, self.max_forks, &self.state)
+                    self.repair.rebalancer.forked(*chunk, self.max_forks, &self.state, self.now)
                 }
                 crate::state::Effect::PolicyChanged => self.repair.scan_anew(&self.state),
                 // Until then the replica could not come back.

@@ -2,6 +2,7 @@
 
 use super::{KEEP, evacuation, incomplete, lost_learners};
 use crate::master::chunks::placement::{self, Availability, CsView, Deviation, Pool};
+use crate::master::chunks::sizes::Sizes;
 use crate::master::chunks::work::Urgency;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
@@ -79,9 +80,18 @@ impl<'a> World<'a> {
         of.filter_map(|cs| self.servers.get(&cs)).collect()
     }
 
+    /// What reading this chunk costs, with the searches that were made since the last one.
+    pub(super) fn weight_of(&self, chunk: ChunkId) -> usize {
+        self.state.chunks().weight_of(chunk) + self.pool.visits().take_weight()
+    }
+
     /// How many looks one at this chunk counts as. Planning takes longer than reading, so its weight matters less.
     pub(super) fn looks_for(&self, chunk: ChunkId) -> usize {
-        self.state.chunks().weight_of(chunk).div_ceil(4)
+        self.weight_of(chunk).div_ceil(4)
+    }
+
+    pub(super) fn sizes_on(&self, cs: CsId) -> Sizes<'a> {
+        Sizes::on(cs, self.at_present(), self.pool.visits())
     }
 
     pub(super) fn at_present(&self) -> Servers<'a> {

@@ -210,3 +210,29 @@ fn the_maximum_is_inherited_and_stored_and_needs_its_level() {
     let set = Op::SetPolicy { file: ROOT, name: "per-domain".into(), value: "2".into(), recursive: false };
     assert!(matches!(Bench::at_first_level().ask(set), Reply::Wire(MdsReply::Failed { .. })));
 }
+
+#[test]
+fn searches_for_a_better_place_count_against_the_budget_of_a_step() {
+    const CHUNKS: usize = 1000;
+    let (mut b, _) = Bench::of_today(0, 1);
+    // All disks of the room that stays are in one host, so each search visits them all in vain.
+    let near: Vec<CsId> = (0..200).map(|_| b.server(1, "a.1.1")).collect();
+    let far = [2, 3].map(|host| b.server(host, "b.1.1"));
+    b.balance_margin = 0.0;
+    for (name, value) in [("replicas", "4:2"), ("failure-domain", "room"), ("per-domain", "2")] {
+        b.set(ROOT, name, value);
+    }
+    b.file("disk", &vec![[&near[..2], &far].concat(); CHUNKS]);
+    far.iter().for_each(|cs| b.disconnect(*cs));
+    let action = SetAction::Drop { cs: far.to_vec(), force: true };
+    let drop = |view: ChunkView| SetChange { chunk: view.chunk, epoch: view.epoch, action: action.clone() };
+    b.change(b.views().into_iter().map(drop).collect());
+    let mut most = 0;
+    for _ in 0..100 {
+        let before = b.pool.visits().all();
+        b.iterate();
+        most = most.max(b.pool.visits().all() - before);
+    }
+    assert!(b.pool.visits().all() >= CHUNKS * near.len(), "only {} visits", b.pool.visits().all());
+    assert!(most <= 80_000, "one step has visited {most} servers");
+}

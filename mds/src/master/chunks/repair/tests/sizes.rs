@@ -4,6 +4,7 @@ use super::*;
 use crate::master::chunks::removal::Removals;
 use crate::master::chunks::sizes::{Cost, Sizes};
 use crate::server::Pace;
+use crate::state::{ChunkStep, CodingOp, Sealed, Usage};
 use shards::sim::Rng;
 
 const MB: u64 = 1 << 20;
@@ -47,11 +48,57 @@ impl Bench {
     }
 
     fn why_no_drain(&mut self, of: &[CsId]) -> Option<String> {
-        let mut removals = Removals::default();
-        let verdict = std::iter::repeat_with(|| removals.drains_fit(of, self.at_present(), Pace::FULL))
-            .flatten()
-            .next();
-        verdict?.err().map(|refusal| refusal.detail)
+        self.check_drain(&mut Removals::default(), of).0
+    }
+
+    /// The refusal, and the ticks that it took.
+    fn check_drain(&self, removals: &mut Removals, of: &[CsId]) -> (Option<String>, usize) {
+        let verdict = |ticks| Some((removals.drains_fit(of, self.at_present(), Pace::FULL)?, ticks));
+        let (verdict, ticks) = (1..).find_map(verdict).unwrap();
+        (verdict.err().map(|refusal| refusal.detail), ticks)
+    }
+
+    /// Gives a chunk a base of 2+1 with fragments of 1 GB, and an empty overlay.
+    fn seal(&mut self, chunk: ChunkId, servers: &[CsId]) {
+        let base = ChunkId(self.state.chunks().newest().0 + 1);
+        self.coding_step(chunk, ChunkStep::Seal { parity: 1, servers: servers.to_vec() });
+        let (blocks, data_extents) = (1 << 19, 1 << 15);
+        let sealed = Some(Sealed {
+            cell_blocks: 256,
+            blocks,
+            data_blocks: blocks,
+            data_extents,
+            stored_extents: 3 << 14,
+            digests: vec![0; 3],
+        });
+        self.apply(Command::internal(
+            1,
+            Internal::Coding(Box::new(CodingOp::Sealed { chunk, base, sealed })),
+        ));
+        self.coding_step(chunk, ChunkStep::Measured(Usage { extents: 0, base_blocks: blocks }));
+        self.chunk_bytes.insert(chunk, 0);
+        assert_eq!(self.state.chunks().coded().base_link(chunk).unwrap().stage, crate::state::Stage::Coded);
+    }
+
+    fn coding_step(&mut self, chunk: ChunkId, step: ChunkStep) {
+        let epoch = self.state.chunk(chunk).unwrap().epoch;
+        self.apply(Command::internal(1, Internal::Coding(Box::new(CodingOp::Chunk { chunk, epoch, step }))));
+    }
+
+    /// A closed disk of one chunk, which fills the first three of six servers to a tenth.
+    fn with_a_disk_to_move() -> (Bench, Vec<CsId>, FileId) {
+        let (mut b, cs) = Bench::of_disks(
+            &[1, 2, 3, 4, 5, 6].map(|host| (host, if host < 4 { 20 } else { 100 } * GB)),
+            "3:2",
+        );
+        let disk = b.file("disk", &[cs[..3].to_vec()]);
+        b.close(disk);
+        b.chunk_bytes.insert(b.views()[0].chunk, 2 * GB);
+        (b, cs, disk)
+    }
+
+    fn homes(&self, file: FileId) -> BTreeSet<CsId> {
+        self.state.chunks_of(file, 0).next().unwrap().in_sync().collect()
     }
 }
 
@@ -157,7 +204,7 @@ fn a_part_of_a_family_frees_its_own_bytes_and_takes_the_common_ones_too() {
     let family = Vec::from_iter([first.chunk].into_iter().chain(forks));
     let (from, to) = (first.primary().unwrap(), *cs.iter().find(|cs| first.role_of(**cs).is_none()).unwrap());
     let cost = |b: &Bench, chunks: &[ChunkId]| {
-        let Cost { freed, taken } = Sizes::on(from, b.at_present()).cost(chunks, Some(to));
+        let Cost { freed, taken } = Sizes::on(from, b.at_present(), b.pool.visits()).cost(chunks, Some(to));
         (freed as u64 / MB, taken as u64 / MB)
     };
     assert_eq!(cost(&b, &family), (120, 120));
@@ -196,4 +243,115 @@ fn drains_that_fit_one_by_one_may_not_fit_together() {
     assert!(b.why_no_drain(&cs[..2]).is_some_and(|why| why.contains("lack 7680 MB")));
     b.drain(cs[0], true);
     assert!(b.why_no_drain(&cs[1..2]).is_some(), "the first drain has taken the room");
+}
+
+#[test]
+fn two_replicas_or_fragments_of_a_chunk_do_not_get_the_same_place() {
+    for is_coded in [false, true] {
+        // Only one of the two servers that could take them has room.
+        let disks = [(1, 100 * GB), (2, 100 * GB), (3, 100 * GB), (4, 100 * GB), (5, GB / 2)];
+        let (mut b, cs) = Bench::of_disks(&disks, "3:2");
+        let chunk = b.fill(&[(GB, cs[if is_coded { 2..5 } else { 0..3 }].to_vec())])[0];
+        if is_coded {
+            b.seal(chunk, &cs[..3]);
+            b.report();
+        }
+        assert_eq!(b.why_no_drain(&cs[..1]), None);
+        assert!(b.why_no_drain(&cs[..2]).is_some_and(|why| why.contains("move 2048 MB")), "{is_coded}");
+        b.drain(cs[1], true);
+        assert!(b.why_no_drain(&cs[..1]).is_some(), "{is_coded}");
+        b.disk(6, 100 * GB);
+        assert_eq!(b.why_no_drain(&cs[..1]), None);
+    }
+}
+
+#[test]
+fn a_replica_does_not_fit_in_parts() {
+    let (mut b, cs) = Bench::of_disks(&[(1, 100 * GB), (2, GB), (3, GB), (4, GB)], "1:1");
+    b.fill(&[(2 * GB, vec![cs[0]])]);
+    assert!(b.why_no_drain(&cs[..1]).is_some());
+}
+
+#[test]
+fn the_only_target_of_a_drain_is_not_drained() {
+    let (mut b, cs) = Bench::of_disks(&[(1, 100 * GB), (2, 100 * GB), (3, 10 * GB)], "1:1");
+    b.fill(&vec![(GB, vec![cs[0]]); 50]);
+    b.drain(cs[0], true);
+    assert_eq!(b.why_no_drain(&cs[2..]), None);
+    assert!(b.why_no_drain(&cs[1..2]).is_some_and(|why| why.contains("draining CS#1, CS#2")));
+}
+
+/// Two servers with 50 GB in so many chunks that a check takes several ticks, and a third one of this size.
+fn two_to_drain(third_bytes: u64) -> (Bench, Vec<CsId>) {
+    let (mut b, cs) = Bench::of_disks(&[(1, 100 * GB), (2, 100 * GB), (3, third_bytes)], "1:1");
+    cs[..2].iter().for_each(|cs| _ = b.fill(&vec![(5 * MB, vec![*cs]); 10 << 10]));
+    (b, cs)
+}
+
+#[test]
+fn a_check_sees_a_drain_that_begins_meanwhile() {
+    let ((mut b, cs), mut removals) = (two_to_drain(100 * GB), Removals::default());
+    assert!(removals.drains_fit(&cs[1..2], b.at_present(), Pace::FULL).is_none());
+    assert_eq!(b.check_drain(&mut removals, &cs[..1]).0, None);
+    b.drain(cs[0], true);
+    assert!(b.check_drain(&mut removals, &cs[1..2]).0.is_some());
+}
+
+#[test]
+fn servers_that_were_checked_together_are_read_again_only_if_room_has_gone() {
+    let ((mut b, cs), mut removals) = (two_to_drain(120 * GB), Removals::default());
+    assert_eq!(b.check_drain(&mut removals, &cs[..2]), (None, 3));
+    assert_eq!(b.check_drain(&mut removals, &cs[..1]), (None, 1));
+    b.drain(cs[0], true);
+    assert_eq!(b.check_drain(&mut removals, &cs[1..2]), (None, 1));
+    // The third server has 11 GB to spare.
+    b.fill(&[(3 * GB, vec![cs[1]]), (3 * GB, vec![cs[2]])]);
+    assert_eq!(b.check_drain(&mut removals, &cs[1..2]), (None, 1));
+    b.fill(&[(3 * GB, vec![cs[1]]), (3 * GB, vec![cs[2]])]);
+    assert!(b.check_drain(&mut removals, &cs[1..2]).0.is_some());
+}
+
+#[test]
+fn a_fork_that_is_made_during_a_move_ends_beside_its_original() {
+    let is_filled: fn(&ChunkView) -> bool = |view| view.with_role(Role::Learner).next().is_some();
+    for moment in [is_filled, has_surplus] {
+        let (mut b, _, disk) = Bench::with_a_disk_to_move();
+        b.report();
+        b.fill_iterations = 5;
+        b.run_until(2000, |b| moment(&b.views()[0]));
+        let clone = b.guest(disk);
+        // No later move hides what this one has left.
+        b.replica_bytes = None;
+        b.chunk_bytes.clear();
+        b.total_bytes.clear();
+        b.report();
+        b.settle();
+        assert_eq!(b.homes(clone), b.homes(disk));
+    }
+}
+
+#[test]
+fn a_chunk_that_is_thawed_first_does_not_move_without_its_coded_forks() {
+    let (mut b, cs, disk) = Bench::with_a_disk_to_move();
+    let clone = b.guest(disk);
+    let fork = b.state.chunks_of(clone, 0).next().unwrap().chunk;
+    b.seal(fork, &cs[3..]);
+    b.coding_step(fork, ChunkStep::Thaw { is_outgrown: true });
+    b.report();
+    b.settle();
+    assert!(b.copies() > 0);
+    assert_eq!(b.homes(clone), b.homes(disk));
+}
+
+#[test]
+fn the_forks_that_a_size_has_visited_count_as_looks() {
+    let (mut b, _) = Bench::of_today(4, 1);
+    let template = b.template(1);
+    (0..200).for_each(|_| _ = b.guest(template));
+    let view = b.state.chunks_of(template, 0).next().unwrap();
+    b.with_world(|_, world, _| {
+        world.looks_for(view.chunk);
+        world.sizes_on(view.primary().unwrap()).freed(&[view.chunk]);
+        assert_eq!([(); 2].map(|()| world.looks_for(view.chunk)), [3, 1]);
+    });
 }
