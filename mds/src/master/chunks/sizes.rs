@@ -3,6 +3,7 @@
 //! The state has the primary's last count of each chunk (docs/internals/space.md), so a size costs a few lookups. Where a count
 //! leaves doubt, a move is taken to free little and to take much: then no move looks better than it is.
 
+use super::scan_budget::Visits;
 use crate::master::servers::Servers;
 use crate::state::{BaseRecord, Stage, State, queries};
 use shards::mutant::{Mutant, on};
@@ -21,6 +22,8 @@ pub struct Size {
     pub held_bytes: u64,
     /// The part that it has not inherited from its original. All, if its primary could not compare the two.
     pub own_bytes: u64,
+    /// Otherwise both are guesses.
+    is_counted: bool,
 }
 
 impl Size {
@@ -29,18 +32,19 @@ impl Size {
         let chunks = state.chunks();
         let Some(stored) = chunks.count_of(chunk) else {
             let link = chunks.coded().base_link(chunk).filter(|link| link.stage == Stage::Coded)?;
-            return Some(Size::unshared(u64::from(link.usage.extents) * EXTENT_BYTES));
+            let bytes = u64::from(link.usage.extents) * EXTENT_BYTES;
+            return Some(Size { held_bytes: bytes, own_bytes: bytes, is_counted: true });
         };
         let (count, original) = (stored.count(), chunks.ancestry().original_of(chunk));
         let is_compared =
             original.is_some() && stored.has_original_of(CountQuery { chunk, original, shared: None });
         let [held_bytes, own_bytes] = [count.held, if is_compared { count.written } else { count.held }]
             .map(|extents| u64::from(extents) * EXTENT_BYTES);
-        Some(Size { held_bytes, own_bytes })
+        Some(Size { held_bytes, own_bytes, is_counted: true })
     }
 
-    fn unshared(bytes: u64) -> Size {
-        Size { held_bytes: bytes, own_bytes: bytes }
+    fn guessed(bytes: u64) -> Size {
+        Size { held_bytes: bytes, own_bytes: bytes, is_counted: false }
     }
 
     fn inherited_bytes(self) -> u64 {
@@ -83,6 +87,8 @@ impl Cost {
 #[derive(Clone, Copy)]
 pub struct Sizes<'a> {
     state: &'a State,
+    /// Counts the related clones that are looked at.
+    visits: &'a Visits,
     cs: CsId,
     used_bytes: u64,
     /// What its replicas would take if they shared nothing.
@@ -94,12 +100,12 @@ pub struct Sizes<'a> {
 
 impl<'a> Sizes<'a> {
     /// A chunk without a count is as large as it can be. For moves that can wait, and must not be undone.
-    pub fn on(cs: CsId, servers: Servers<'a>) -> Sizes<'a> {
+    pub fn on(cs: CsId, servers: Servers<'a>, visits: &'a Visits) -> Sizes<'a> {
         let (state, space) = (servers.state, servers.registry.space(cs));
         let (used_bytes, held_bytes) = (space.used_bytes(), space.used_bytes() + space.shared_bytes);
         // A dead server does not report that it holds less and less.
         let replicas = state.chunks().replica_count(cs).max(space.chunks).max(1);
-        Sizes { state, cs, used_bytes, held_bytes, replicas, uncounted_bytes: used_bytes }
+        Sizes { state, visits, cs, used_bytes, held_bytes, replicas, uncounted_bytes: used_bytes }
     }
 
     /// A chunk without a count has the server's mean size. For copies that have to be made.
@@ -109,26 +115,29 @@ impl<'a> Sizes<'a> {
 
     pub fn of(&self, chunk: ChunkId) -> Size {
         if on(Mutant::BalanceByMeanSize) {
-            return Size::unshared(self.used_bytes / self.replicas);
+            return Size::guessed(self.used_bytes / self.replicas);
         }
-        let uncounted = || Size::unshared(largest_bytes(chunk, self.state).min(self.uncounted_bytes));
+        let uncounted = || Size::guessed(largest_bytes(chunk, self.state).min(self.uncounted_bytes));
         Size::of(chunk, self.state).unwrap_or_else(uncounted)
     }
 
     /// What a chunk adds to a server that has, or gets, the related clones that are here.
     pub fn beside_related_clones(&self, chunk: ChunkId) -> u64 {
-        let (size, chunks) = (self.of(chunk), self.state.chunks());
-        match chunks.ancestry().original_of(chunk) {
-            Some(original) if self.holds(original) && Size::of(chunk, self.state).is_some() => size.own_bytes,
-            // The nearest related clone before it brings what they have in common.
-            _ if self.related_clones(chunk, Side::Before).next().is_none() => size.held_bytes,
-            _ => self.unshared_part(chunk, size),
+        let size = self.of(chunk);
+        // The nearest related clone before it brings what they have in common.
+        match self.is_compared_here(chunk, size) || self.related_clones(chunk, Side::Before).next().is_some() {
+            true => self.unshared_part(chunk, size),
+            false => size.held_bytes,
         }
     }
 
     /// The cost of moving these chunks, in the order of their family, to a server. Without one: to any that lacks their family.
     pub fn cost(&self, chunks: &[ChunkId], to: Option<CsId>) -> Cost {
-        Cost { freed: self.freed(chunks) as f64, taken: self.taken(chunks, to).iter().sum::<u64>() as f64 }
+        Cost { freed: self.freed(chunks) as f64, taken: self.all_taken(chunks, to) as f64 }
+    }
+
+    pub fn all_taken(&self, chunks: &[ChunkId], to: Option<CsId>) -> u64 {
+        self.taken(chunks, to).iter().sum()
     }
 
     /// What each chunk adds to the target, after those before it.
@@ -146,7 +155,7 @@ impl<'a> Sizes<'a> {
                 Some(original) if moved.contains(&original) || is_on_both(&original) => size.held_bytes,
                 Some(original) => {
                     let there = brought.entry(original).or_insert_with(|| {
-                        let siblings = self.forks(original).filter(is_on_both);
+                        let siblings = to.into_iter().flat_map(|_| self.forks(original)).filter(is_on_both);
                         siblings.map(|sibling| self.of(sibling).inherited_bytes()).max().unwrap_or(0)
                     });
                     std::mem::replace(there, size.inherited_bytes().max(*there))
@@ -169,7 +178,7 @@ impl<'a> Sizes<'a> {
             || near.any(|other| !moved.contains(&other))
             || self.related_clones(last, Side::After).any(|other| !moved.contains(&other));
         if !leaves_some {
-            return self.taken(chunks, None).iter().sum();
+            return self.all_taken(chunks, None);
         }
         // How much of each moved chunk its forks keep here. A fork is younger than its original.
         let mut kept = BTreeMap::<ChunkId, u64>::new();
@@ -187,12 +196,16 @@ impl<'a> Sizes<'a> {
 
     /// The bytes that a chunk has not inherited. If its count can't tell, it shares as much as this server's chunks do.
     fn unshared_part(&self, chunk: ChunkId, size: Size) -> u64 {
-        let original = self.state.chunks().ancestry().original_of(chunk);
-        let is_beside_original = original.is_some_and(|original| self.holds(original));
-        if size.inherited_bytes() > 0 || is_beside_original && Size::of(chunk, self.state).is_some() {
+        if size.inherited_bytes() > 0 || self.is_compared_here(chunk, size) {
             return size.own_bytes;
         }
         (size.held_bytes as f64 * self.used_bytes as f64 / self.held_bytes.max(1) as f64) as u64
+    }
+
+    /// Whether a chunk is counted and beside its original. Its count then tells what they share, even if that is nothing.
+    fn is_compared_here(&self, chunk: ChunkId, size: Size) -> bool {
+        let original = self.state.chunks().ancestry().original_of(chunk);
+        size.is_counted && original.is_some_and(|original| self.holds(original))
     }
 
     fn holds(&self, chunk: ChunkId) -> bool {
@@ -200,7 +213,7 @@ impl<'a> Sizes<'a> {
     }
 
     fn forks(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
-        self.state.chunks().ancestry().forks_of(original).take(REACH)
+        self.visits.count(self.state.chunks().ancestry().forks_of(original).take(REACH))
     }
 
     /// Those on this server, the nearest first.
@@ -210,7 +223,7 @@ impl<'a> Sizes<'a> {
             Side::Before => before,
             Side::After => after,
         };
-        others.take(REACH).filter(|other| self.holds(*other))
+        self.visits.count(others.take(REACH)).filter(|other| self.holds(*other))
     }
 }
 
