@@ -27,7 +27,11 @@ struct KeptIn {
 
 impl KeptIn {
     fn of(namespace: &Namespace, frozen: FileId) -> Option<KeptIn> {
-        let (directory, snapshot) = namespace.properties().own(frozen, KEPT_IN)?.split_once(' ')?;
+        KeptIn::parse(namespace.properties().own(frozen, KEPT_IN)?)
+    }
+
+    fn parse(row: &str) -> Option<KeptIn> {
+        let (directory, snapshot) = row.split_once(' ')?;
         Some(KeptIn { directory: FileId(directory.parse().ok()?), snapshot: snapshot.into() })
     }
 
@@ -43,6 +47,12 @@ impl KeptIn {
         let directory = tables.snapshots.counterpart_of(frozen).filter(is_within).unwrap_or(self.directory);
         KeptIn { directory, ..self }
     }
+}
+
+/// Whether a later step may put volumes into the trash of this directory, which has to exist until then.
+pub(super) fn awaits_volumes(namespace: &Namespace, directory: FileId) -> bool {
+    let is_there = |(_, row)| KeptIn::parse(row).is_some_and(|kept| kept.directory == directory);
+    namespace.is_directory(directory) && namespace.properties().files_with(KEPT_IN).any(is_there)
 }
 
 /// The files of a snapshot that are open stay until they are closed, like all removed files.

@@ -3,17 +3,18 @@
 use super::confinement::confine_leases_of;
 use super::immutable::check_not_immutable;
 use super::reclaim::drop_if_unused;
+use super::sweep::awaits_volumes;
 use super::tenants::impose;
 use super::{Tables, nanoseconds};
 use crate::state::answer::{Refusal, refuse};
 use crate::state::namespace::{Body, Inode, Namespace, OutsideQuota, Trashed};
 use crate::state::queries::{
-    check_not_mirror_copy, is_live_file, is_staged, is_worth_keeping, restraints_of,
+    check_not_mirror_copy, is_live_file, is_staged, is_worth_keeping, own_or_saved, restraints_of,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::mds_api::{FileKind, MAX_TRASH_BATCH, MdsReply, SNAPSHOT_SEPARATOR, TrashRequest};
 use wire::property::{AUTO, DEFAULT_TRASH_S, TRASH};
-use wire::{FileId, Status};
+use wire::{FileId, ROOT, Status};
 
 /// Entries of the trash that one log entry expires, and the bytes at which it ends sooner.
 const EXPIRED_AT_ONCE: usize = 2048;
@@ -43,18 +44,41 @@ impl TrashOp {
 }
 
 /// What the property `trash` asks for a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Setting {
     Unset,
     Auto,
     Seconds(u64),
 }
 
-fn setting_for(namespace: &Namespace, file: FileId) -> Setting {
-    match namespace.property(file, TRASH) {
-        None => Setting::Unset,
-        Some((_, AUTO)) => Setting::Auto,
-        Some((_, seconds)) => Setting::Seconds(seconds.parse().unwrap_or(0)),
+impl Setting {
+    fn of(value: Option<&str>) -> Setting {
+        match value {
+            None => Setting::Unset,
+            Some(AUTO) => Setting::Auto,
+            Some(seconds) => Setting::Seconds(seconds.parse().unwrap_or(0)),
+        }
     }
+}
+
+fn setting_for(namespace: &Namespace, file: FileId) -> Setting {
+    Setting::of(namespace.property(file, TRASH).map(|(_, value)| value))
+}
+
+/// For a file of a deleted snapshot: what its live file had when it was removed. The snapshot has saved the values of the
+/// directories that are gone since. `directory` stands in if nothing of its tree is left.
+fn setting_for_frozen(tables: &Tables, frozen: FileId, directory: FileId) -> Setting {
+    let namespace = &*tables.namespace;
+    let is_in_tree = |live: &FileId| namespace.counted_upwards(*live).last() == Some(ROOT);
+    for at in namespace.upwards(frozen) {
+        if let Some(live) = tables.snapshots.counterpart_of(at).filter(is_in_tree) {
+            return Setting::of(namespace.inherited(live, TRASH));
+        }
+        if let Some(saved) = own_or_saved(namespace, at, TRASH) {
+            return Setting::of(Some(saved));
+        }
+    }
+    Setting::of(namespace.inherited(directory, TRASH))
 }
 
 /// Whether the trash keeps anything here that no time was set for. The files of a staging directory are copies, and a
@@ -83,6 +107,7 @@ pub(in crate::state) fn keep_in_trash(
     now_ns: i64,
 ) {
     let (kept_s, is_unasked) = match setting_for(namespace, file) {
+        Setting::Unset | Setting::Seconds(0) if awaits_volumes(namespace, file) => (DEFAULT_TRASH_S, true),
         Setting::Seconds(seconds) => (seconds, false),
         Setting::Unset if !is_worth_keeping(namespace, file, || name.into()) => (0, false),
         Setting::Unset | Setting::Auto if keeps_unasked(namespace, file) => (DEFAULT_TRASH_S, true),
@@ -104,11 +129,6 @@ pub(in crate::state) fn keep_in_trash(
     }
 }
 
-/// Whether the trash keeps former contents of the volumes at this file or directory.
-fn keeps_versions(namespace: &Namespace, file: FileId) -> bool {
-    keeps_unasked(namespace, file) && !matches!(setting_for(namespace, file), Setting::Seconds(0))
-}
-
 /// Whether the trash keeps a file's present contents when all from this offset on is cut off or replaced.
 pub(in crate::state) fn keeps_contents(namespace: &Namespace, file: FileId, offset: u64) -> bool {
     let Some(Inode { body: Body::File { size_bytes, chunks }, chunk_bytes, .. }) = namespace.get(file) else {
@@ -121,7 +141,8 @@ pub(in crate::state) fn keeps_contents(namespace: &Namespace, file: FileId, offs
         && has_data_from(offset / u64::from(*chunk_bytes))
         && is_live_file(namespace, file)
         && is_worth_keeping(namespace, file, || namespace.name_of(file))
-        && keeps_versions(namespace, file)
+        && keeps_unasked(namespace, file)
+        && setting_for(namespace, file) != Setting::Seconds(0)
 }
 
 /// A truncation or a rollback is about to take the contents of a file from this offset on. Keeps a clone of all of it if it
@@ -131,13 +152,12 @@ pub(super) fn keep_contents(tables: &mut Tables, file: FileId, offset: u64, now_
     if is_kept {
         let directory = tables.namespace.get(file).expect("it has chunks").parent;
         let name = tables.namespace.name_of(file);
-        keep_clone(tables, file, file, (directory, name), now_ns);
+        keep_clone(tables, file, setting_for(tables.namespace, file), (directory, name), now_ns);
     }
     is_kept
 }
 
-/// A file of a deleted snapshot is about to go: keeps a clone if it is a volume. The `trash` of `live` applies, or that of the
-/// directory if `live` is gone.
+/// A file of a deleted snapshot is about to go: keeps a clone if it is a volume.
 pub(super) fn keep_frozen_volume(
     tables: &mut Tables,
     frozen: FileId,
@@ -152,28 +172,28 @@ pub(super) fn keep_frozen_volume(
     // The snapshot may be older than the declaration.
     let is_volume = is_worth_keeping(namespace, frozen, || name.into())
         || is_live && is_worth_keeping(namespace, live, || name.into());
-    if namespace.chunk_count_of(frozen) > 0 && is_volume && keeps_versions(namespace, like) {
-        keep_clone(
-            tables,
-            frozen,
-            like,
-            (directory, format!("{name}{SNAPSHOT_SEPARATOR}{snapshot}")),
-            now_ns,
-        );
+    if namespace.chunk_count_of(frozen) == 0 || !is_volume || !keeps_unasked(namespace, like) {
+        return;
+    }
+    let setting =
+        if is_live { setting_for(namespace, live) } else { setting_for_frozen(tables, frozen, directory) };
+    if setting != Setting::Seconds(0) {
+        let name = format!("{name}{SNAPSHOT_SEPARATOR}{snapshot}");
+        keep_clone(tables, frozen, setting, (directory, name), now_ns);
     }
 }
 
-/// The clone gets the time that holds for `like`. It is outside the quota whatever is set, or a truncated file could not be
-/// written to again, and the deletion of a snapshot would make no room.
+/// The clone is outside the quota whatever is set, or a truncated file could not be written to again, and the deletion of a
+/// snapshot would make no room.
 fn keep_clone(
     tables: &mut Tables,
     file: FileId,
-    like: FileId,
+    setting: Setting,
     (directory, name): (FileId, String),
     now_ns: i64,
 ) {
     let Tables { namespace, chunks, snapshots, .. } = tables;
-    let (kept_s, has_set_time) = match setting_for(namespace, like) {
+    let (kept_s, has_set_time) = match setting {
         Setting::Unset | Setting::Auto => (DEFAULT_TRASH_S, false),
         Setting::Seconds(seconds) => (seconds, true),
     };
@@ -226,7 +246,9 @@ pub(in crate::state) fn trash_op(
         }
         TrashOp::Purge(files) => {
             for file in files {
-                if tables.namespace.trash().removed_from(*file).next().is_none() {
+                if !tables.namespace.trash().has_entries_from(*file)
+                    && !awaits_volumes(tables.namespace, *file)
+                {
                     purge(tables, *file);
                 }
             }

@@ -370,6 +370,61 @@ fn the_volumes_of_a_large_snapshot_enter_the_trash_in_steps() {
 }
 
 #[test]
+fn the_volumes_of_a_deleted_snapshot_have_the_time_of_their_removed_directory() {
+    let mut b = Bench::new();
+    b.make_directory("/d");
+    b.set_at("/d", TRASH, "259200");
+    let directories = ["/d/inherits", "/d/purged", "/d/purged/below"];
+    for directory in directories {
+        b.make_directory(directory);
+        b.put_volume(&format!("{directory}/disk"), MIB);
+    }
+    b.set_at("/d/purged", TRASH, "604800");
+    b.take("/d", "s");
+    for directory in directories.into_iter().rev() {
+        b.remove_path(&format!("{directory}/disk"));
+        b.remove_path(directory);
+    }
+    let all_but_first = b.entries().into_iter().skip(1).rev().collect();
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(all_but_first))));
+    b.trash_snapshot("/d", "s");
+    b.finish_steps();
+    assert_eq!(b.entry_paths(), ["/d/inherits", "/d/inherits/disk@s", "/d/disk@s", "/d/disk@s"]);
+    let days = |entry: &FileId| {
+        let record = b.state.namespace().trash().get(*entry).unwrap();
+        (record.expires_ms - record.removed_ms) / DAY_MS
+    };
+    assert_eq!(Vec::from_iter(b.entries()[1..].iter().map(days)), [3, 7, 7]);
+}
+
+#[test]
+fn a_directory_stays_until_the_volumes_of_its_deleted_snapshot_are_in_the_trash() {
+    let mut b = Bench::new();
+    b.make_directory("/t");
+    b.make_directory("/t/d");
+    let directories = vec![b.at("/t/d"), b.at("/t")];
+    let paths = ["/t/d/0", "/t/d/1", "/t/d/2"];
+    for path in paths {
+        b.put_volume(path, MIB);
+        b.extend_by(path, 1..1500);
+    }
+    b.take("/t/d", "s");
+    b.finish_steps();
+    paths.into_iter().for_each(|path| _ = b.remove_path(path));
+    b.trash_snapshot("/t/d", "s");
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(b.entries()))));
+    ["/t/d", "/t"].into_iter().for_each(|path| _ = b.remove_path(path));
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Purge(directories))));
+    b.finish_steps();
+    assert_eq!(b.entry_paths(), ["/t", "/t/d", "/t/d/2@s"]);
+
+    let above = [ROOT].into_iter().chain(b.entries());
+    let way = b.entries().into_iter().zip(above).map(|(file, directory)| (file, directory, "x".into()));
+    assert_eq!(b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Restore(way.collect())))), DONE);
+    assert_eq!((b.ids_of_chunks(b.at("/x/x/x")).len(), b.state.verify()), (1500, vec![]));
+}
+
+#[test]
 fn deleted_snapshots_use_no_quota_and_displace_only_each_other() {
     let mut b = Bench::new();
     b.make_directory("/t");
