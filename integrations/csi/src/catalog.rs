@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! volumes/ID/data      an image, or a directory
-//! volumes/ID/staged-N  node N has the directory as its only writer, and has not unstaged it
+//! volumes/ID/staged-N  node N has published the directory as its only writer, and has not unstaged it
 //! snapshots/ID/data    a clone of that
 //! tmp/                 volumes and snapshots that are being created or deleted; they enter and leave by one rename
 //! nodes/ID/            each node that has run the driver

@@ -150,11 +150,6 @@ impl Node {
             },
         };
         self.state.save(&staged)?;
-        if is_sole_writer(&staged) {
-            // In this order: the controller removes the attachment before it looks for the mark.
-            volume.mark_staged(&self.name)?;
-            self.check_not_fenced(volume, &staged)?;
-        }
         if kind == Kind::Image {
             // The orchestrator need not unstage after a failure, and a forgotten device would keep the lease.
             self.stage_image(volume, &mut staged).inspect_err(|_| {
@@ -339,6 +334,12 @@ impl Node {
         }
         if let Some(other) = published(&staged)?.first().filter(|_| !access.allows_several_targets()) {
             return Err(Status::failed_precondition(format!("{id} is published at {}", other.display())));
+        }
+        // Not while staging: the orchestrator need not unstage after a failure of that, and the mark would stay.
+        if is_sole_writer(&staged) {
+            // In this order: the controller removes the attachment before it looks for the mark.
+            volume.mark_staged(&self.name)?;
+            self.check_not_fenced(&volume, &staged)?;
         }
         match (group.filter(|_| !is_read_only), staged.kind) {
             (None, _) => {}

@@ -96,7 +96,13 @@ fn a_directory_of_one_node_moves_only_when_its_pods_can_not_write_any_more() {
     let directory = mounted("pstorage", SINGLE_NODE_WRITER);
     site.create(&creating("a", 32, &directory));
     let attach = |node: &Plugin| controller.act("ControllerPublishVolume", &node.attaching("a", &directory));
+
+    // Kubernetes takes this call for failed, and so never unstages.
+    attach(new).unwrap();
+    new.act("NodeStageVolume", &new.staging("a", &directory)).unwrap();
+    controller.act("ControllerUnpublishVolume", &new.detaching("a")).unwrap();
     write_synced(&site.start_pod(old, "a", &directory).join("file"), "first").unwrap();
+    refused(new.act("NodePublishVolume", &new.publishing("a", &directory, "a")), Code::FailedPrecondition);
 
     // Kubernetes gives the node up, but its pod still runs. Later the node is back, and ends it.
     controller.act("ControllerUnpublishVolume", &old.detaching("a")).unwrap();
