@@ -406,15 +406,14 @@ impl Gateway {
         let serve = || {
             self.begin(iqn)?;
             let started = self.state().started.get(iqn).map(|entry| entry.started.clone());
-            started.map_or(Ok(()), |started| started.settled(START_TIME).map(drop))
+            started.map_or(Ok(()), |started| started.settled(START_TIME).map(drop))?;
+            self.refresh(iqn)
         };
-        if let Err(error) = serve() {
-            if !was_started {
-                self.stop_target(iqn)?;
+        serve().inspect_err(|_| {
+            if !was_started && let Err(error) = self.stop_target(iqn) {
+                tracing::warn!(iqn, %error, "iscsi_target_not_stopped");
             }
-            return Err(error);
-        }
-        self.refresh(iqn)
+        })
     }
 
     /// Marks a target as started on this host, or stopped. Returns whether it was started before.
@@ -534,7 +533,8 @@ impl Gateway {
         let target = self.store.target(iqn)?;
         let mut units = BTreeMap::new();
         for lun in &target.luns {
-            units.insert(lun.lun, Arc::new(Unit::open(&self.store, &target, lun, self.paths(&target))?));
+            let open = || Unit::open(&self.store, &target, lun, self.paths(&target));
+            units.insert(lun.lun, Arc::new(self.store.opening_lun(iqn, lun.lun, open)?));
         }
         let level = self.store.cluster().cluster_info().map_err(Error::cluster(iqn))?.level;
         let certificate = level.has(Feature::GatewayTls).then(shards::tls::own_certificate).transpose();

@@ -181,7 +181,8 @@ pub fn keep(gateway: &Arc<Gateway>, started: &Arc<Started>) -> Result {
     while !started.is_ending() {
         match go_round(gateway, started) {
             Ok(()) => {}
-            Err(error) if started.is_ending() => return Err(error),
+            // Files that we could not get leave nothing to stop.
+            Err(error) if started.is_ending() && !error.is_busy() => return Err(error),
             Err(error) => {
                 let is_busy = error.is_busy();
                 if !is_busy {

@@ -191,6 +191,8 @@ struct Link {
     proof: Proof,
     /// Close it when everything is sent.
     ending: bool,
+    /// The initiator will not come back by itself, as it does after a cold reset.
+    has_logged_out: bool,
     /// The socket is no longer used. Requests under way still end.
     dead: bool,
     /// The socket was removed from epoll.
@@ -485,6 +487,7 @@ impl Worker {
             clearings: Vec::new(),
             proof: Proof::default(),
             ending: false,
+            has_logged_out: false,
             dead: false,
             buried: false,
             left: false,
@@ -536,8 +539,7 @@ impl Worker {
             }
             if let Some(session) = &link.session {
                 self.gateway.session_left(&self.place(id, 0));
-                // Only a logout ends a session in this way.
-                if link.ending {
+                if link.has_logged_out {
                     self.gateway.logged_out(&session.running, &session.nexus);
                 }
             }
@@ -696,7 +698,8 @@ impl Worker {
                 Action::Execute(task) => self.execute(id, link, task),
                 Action::Stands => self.stands(id, link),
                 Action::Reset { task, what } => self.reset(id, link, task, what),
-                Action::End => link.ending = true,
+                // A refused login ends so too, but has no session.
+                Action::End => (link.ending, link.has_logged_out) = (true, link.session.is_some()),
             }
         }
     }

@@ -1,6 +1,6 @@
 //! What RFC 7143, SAM and SPC ask of a gateway with several initiators, on a full cluster, and during an outage.
 
-use crate::common::{Cluster, free_ports, halt, pattern};
+use crate::common::{Cluster, free_ports, halt, pattern, wait_until};
 use crate::gateways::told;
 use crate::iscsi::{Gateway, Initiator, blocks, keys, reserve_out};
 use crate::semantics::small;
@@ -94,9 +94,48 @@ fn a_target_does_not_start_on_a_lun_that_has_changed_under_an_initiator() {
         run(&["start", "--force"]);
         assert_eq!(login().read(0, 512), [0; 512]);
     }
+    // TARGET COLD RESET closes the connection, but is no logout.
+    let mut guest = login();
+    assert_eq!(guest.manage(7), 0);
+    run(&["stop"]);
+    roll_back();
+    gateway.refused(&["start", "-t", &iqn], &["LUN 0", NAME]);
+    run(&["start", "--force"]);
+
     login().log_out();
     run(&["stop"]);
     roll_back();
+    run(&["start"]);
+}
+
+#[test]
+fn a_start_that_fails_changes_nothing_for_the_next_one() {
+    let c = small("iscsi-failed-start");
+    let gateway = Gateway::start(&c, "a");
+    let (port, iqn) = serve(&gateway, "16M");
+    let run = |words: &[&str]| drop(gateway.admin(&[words, &["-t", &iqn]].concat()));
+    let _guest = Initiator::login(port, "iqn.2026-11.test:a", &iqn, None).expect("let in");
+    run(&["stop"]);
+
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    gateway.admin(&["create", "-n", "u", "-s", "16M", "-a", &taken.local_addr().unwrap().to_string()]);
+    gateway.refused(&["start", "--open", "-t", "u"], &["listening on"]);
+    drop(taken);
+    gateway.refused(&["start", "-t", "u"], &["nobody could log in"]);
+
+    // The gateway gets LUN 0, and then finds LUN 1 busy.
+    run(&["lun-add", "-l", "1", "-s", "16M"]);
+    let cluster = crate::small_files::other(&c);
+    let lun = |number| format!("/iscsi/{iqn}/lun{number}");
+    let writer = cluster.open(&lun(1), wire::mds_api::LeaseMode::Write).unwrap();
+    let version = || client::Volume::standby(&cluster, &lun(0), true).unwrap().generation().unwrap();
+    let before = version();
+    std::thread::scope(|scope| {
+        scope.spawn(|| gateway.refused(&["start", "-t", &iqn], &[]));
+        wait_until("the gateway has opened LUN 0", TIMEOUT, || version() != before);
+        run(&["stop"]);
+    });
+    writer.close().unwrap();
     run(&["start"]);
 }
 

@@ -297,7 +297,17 @@ fn start(context: &Context, store: &Store, iqn: &str, open: bool, force: bool) -
     if force {
         store.take_waiting(iqn)?;
     }
-    context.ask(&Request::Start { iqn: iqn.into() })?;
+    if let Err(error) = context.ask(&Request::Start { iqn: iqn.into() }) {
+        // A later start without --open must not admit everybody.
+        if open
+            && let Ok(mut locked) = store.lock(iqn)
+            && !locked.target.is_started()
+        {
+            locked.target.admission = target.admission;
+            let _ = locked.save(); // The first error is the one to report.
+        }
+        return Err(error);
+    }
     if target.users.is_empty() && !target.initiators.is_empty() && !context.json {
         eprintln!(
             "pstorage-iscsi: any host of the network can claim an initiator's name: 'set -u USER' demands a secret"

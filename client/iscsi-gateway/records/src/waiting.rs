@@ -84,6 +84,20 @@ impl Store {
         ))
     }
 
+    /// Takes a LUN's write lease with `open`, and moves the note to the version that this gives it. Otherwise a start that
+    /// fails after this would look like a change to the next one.
+    pub fn opening_lun<T>(&self, iqn: &str, lun: u16, open: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Some(mut waiting) = self.waiting(iqn)? else { return open() };
+        let before = self.lun_version(iqn, lun)?;
+        let opened = open();
+        // If it is busy, the new version is another writer's.
+        if waiting.versions.get(&lun) == Some(&before) && !opened.as_ref().is_err_and(Error::is_busy) {
+            waiting.versions.insert(lun, self.lun_version(iqn, lun)?);
+            self.write(iqn, RECORD, &waiting)?;
+        }
+        opened
+    }
+
     /// Does something that gives LUNs new versions but leaves their contents as they are.
     pub fn keeping_contents(&self, target: &Target, work: impl FnOnce() -> Result) -> Result {
         let unharmed = match self.waiting(&target.iqn)? {
