@@ -28,7 +28,8 @@ fn cost_of(fs: &FsStat, replaced_bytes: u64, replicas: u8) -> SpaceCost {
 
 impl Report<'_, '_> {
     fn cost_by(&self, fs: &FsStat, counts: Counts) -> SpaceCost {
-        cost_of(fs, counts.replaced_bytes, self.cx.state.namespace().root_policy().normal)
+        let own = FsStat { total_bytes: self.servers.own_space().total_bytes, ..*fs };
+        cost_of(&own, counts.replaced_bytes, self.cx.state.namespace().root_policy().normal)
     }
 
     pub fn space_cost(&self) -> SpaceCost {

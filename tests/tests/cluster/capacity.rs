@@ -56,6 +56,29 @@ fn a_grown_file_system_is_used() {
     assert!((8400..9000).contains(&capacity_mb(&b, &cs)));
 }
 
+#[test]
+fn the_files_of_other_programs_are_not_counted_as_data() {
+    let b = Bare::new("foreign").start();
+    let (disk, cs, image) = (b.dir.path("disk"), b.dir.path("disk/cs"), b.dir.path("image"));
+    fs::create_dir(&disk).unwrap();
+    let mounted = run_command(Command::new("mount").args(["-t", "tmpfs", "-o", "size=400M", "none", &disk]));
+    if mounted.code != 0 || !shards::host::supports_direct_io(disk.as_ref()).unwrap() {
+        return skipped("no tmpfs with direct I/O here");
+    }
+    b.admin(&["make-cs", "-r", &cs, "--shards", "2", "--journal-size", "8M"]).ok();
+    let _running = Running::start("pstorage-csd", &["-r", &cs, "--etc", &b.dir.path("etc")]);
+    wait_until("the server is active", LONG, || server(&b)["status"] == "active");
+    fs::write(&image, pattern(1, 4 << 8)).unwrap();
+    b.admin(&["volume", "import", &image, "/image"]).ok();
+    fs::write(b.dir.path("disk/other"), vec![1; 200 << 20]).unwrap();
+    let fs_mb = |key: &str| {
+        let stat: serde_json::Value = serde_json::from_str(b.admin(&["--json", "stat"]).ok()).unwrap();
+        stat["fs"][key].as_u64().unwrap() / MB
+    };
+    wait_until("the server has seen the file", LONG, || fs_mb("free_bytes") < 200);
+    wait_until("only the image counts", LONG, || fs_mb("used_bytes") == 4);
+}
+
 /// `ulimit -f` gives the same error as the end of a file on ext4, at a size that a test can fill.
 fn limited(program: &str, megabytes: u64) -> Command {
     let mut shell = Command::new("sh");

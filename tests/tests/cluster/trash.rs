@@ -32,7 +32,9 @@ fn what_is_removed_or_replaced_comes_back_until_it_is_deleted_or_expires() {
         fs::rename(c.mnt("next"), c.mnt("vm/config")).expect("renamed");
     }
     assert_eq!(listed(&c, "/vm"), ["/vm/config", "/vm/config"]);
-    assert!(c.admin(&["stat"]).contains("Trash: 2 files, 8.0KB"));
+    assert!(
+        c.admin(&["stat"]).contains("Trash: 2 files, 8.0KB (with shared data, which deleting does not free)")
+    );
     assert_eq!(c.json(&["stat"])["trash"]["used_bytes"], 8192);
     assert!(c.admin(&["stat", "--xml"]).contains("<used_bytes>8192</used_bytes>"));
     refused(&["restore", "/vm/config"], "exists");

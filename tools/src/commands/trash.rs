@@ -129,8 +129,10 @@ pub fn totals(link: &mut MdsLink) -> Option<TrashTotals> {
     Some(page.totals).filter(|totals| totals.files > 0)
 }
 
+/// Each entry counts with all its data, although former contents and snapshots share most of it with their volume.
 pub fn describe(totals: TrashTotals) -> String {
-    format!("{}, {}", plural(totals.files, "file"), tables::human(totals.used_bytes))
+    let note = if totals.used_bytes > 0 { " (with shared data, which deleting does not free)" } else { "" };
+    format!("{}, {}{note}", plural(totals.files, "file"), tables::human(totals.used_bytes))
 }
 
 fn ago_ms(seconds: u64) -> u64 {

@@ -184,12 +184,23 @@ impl<'a> Servers<'a> {
         Some(self.registry.info(cs, record, liveness, self.state.chunks().replica_count(cs)))
     }
 
-    /// The space of all servers that are expected to be there, and what they hold.
-    pub fn physical_space(&self) -> Space {
+    fn expected(&self) -> impl Iterator<Item = CsId> {
         // The data of an offline server is copied elsewhere: it would be counted twice.
         let is_there = |cs: &CsId| self.fitness(*cs).shown() != Liveness::Offline;
         let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
-        there.filter(is_there).map(|cs| self.registry.space(cs)).sum()
+        there.filter(is_there)
+    }
+
+    /// The space of all servers that are expected to be there, and what they hold.
+    pub fn physical_space(&self) -> Space {
+        self.expected().map(|cs| self.registry.space(cs)).sum()
+    }
+
+    /// The same without what other programs' files have taken.
+    pub fn own_space(&self) -> Space {
+        let space = self.physical_space();
+        let foreign_bytes = self.expected().map(|cs| self.registry.foreign_bytes(cs)).sum();
+        Space { total_bytes: space.total_bytes.saturating_sub(foreign_bytes), ..space }
     }
 
     pub fn fs_stat(&self) -> FsStat {
@@ -205,7 +216,7 @@ impl<'a> Servers<'a> {
             total_bytes: space.total_bytes,
             free_bytes: space.free_bytes,
             used_bytes: coded_user_bytes(
-                space,
+                self.own_space(),
                 self.state.chunks().count(),
                 self.state.chunks().coded().totals(),
             ),

@@ -16,11 +16,12 @@ use crate::master::phase::{Phase, Trust};
 use crate::server::Context;
 use crate::state::{ChunkView, CsRecord, Liveness, State};
 use shards::service::OLD_COPY;
-use shards::{ConnId, Timestamp};
+use shards::{BLOCK_BYTES, ConnId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use wire::cs_api::{ChunkSet, LatencyStat, Load, Space};
+use wire::extents::EXTENT_BYTES;
 use wire::mds_api::CsInfo;
 use wire::{ChunkId, CsId, ShardIndex, shard_of};
 
@@ -63,6 +64,8 @@ struct Server {
     addrs: BTreeMap<ShardIndex, SocketAddr>,
     /// As last reported: a server that is away for a moment takes no space with it.
     spaces: BTreeMap<ShardIndex, Space>,
+    /// The part of its capacity that other programs' files have taken, as last known.
+    foreign_bytes: u64,
     /// The last incarnation whose journal was accepted.
     latest: BTreeMap<ShardIndex, u64>,
     /// Journal positions in batches, as last reported.
@@ -85,6 +88,20 @@ struct Server {
 }
 
 impl Server {
+    /// A shard's free space is also bounded by that of its file system, and only the size of its scrub tells what its chunks
+    /// take. `None` until all shards have sent that.
+    fn reported_foreign_bytes(&self) -> Option<u64> {
+        let loads = || self.shards.values().map(|session| &session.load);
+        if loads().filter(|load| load.journal_total_bytes > 0).count() < self.spaces.len() {
+            return None;
+        }
+        let taken = self.spaces.values().copied().sum::<Space>().used_bytes();
+        let rest = taken.saturating_sub(loads().map(|load| load.scrub_total_bytes).sum());
+        // Each block in a journal may have been promised an extent.
+        let promised = loads().map(|load| load.journal_used_bytes / BLOCK_BYTES as u64 * EXTENT_BYTES).sum();
+        Some(if rest > promised { rest } else { 0 })
+    }
+
     fn missing(now: Timestamp) -> Server {
         Server { missing_since: Some(now), ..Server::default() }
     }
@@ -316,6 +333,7 @@ impl CsRegistry {
         session.heard = now;
         session.load = load;
         server.spaces.insert(*shard, space);
+        server.foreign_bytes = server.reported_foreign_bytes().unwrap_or(server.foreign_bytes);
         server.given = 0;
         true
     }
@@ -591,6 +609,11 @@ impl CsRegistry {
     /// Space of the CS: the sum of its shards' parts.
     pub fn space(&self, cs: CsId) -> Space {
         self.servers.get(&cs).iter().flat_map(|s| s.spaces.values()).copied().sum()
+    }
+
+    /// How much of the space that is not free holds no chunks, but other programs' files.
+    pub fn foreign_bytes(&self, cs: CsId) -> u64 {
+        self.servers.get(&cs).map_or(0, |server| server.foreign_bytes)
     }
 
     pub fn info(&self, cs: CsId, record: &CsRecord, live: Liveness, replicas: u64) -> CsInfo {
