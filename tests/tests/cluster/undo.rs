@@ -252,6 +252,13 @@ fn each_way_to_destroy_a_volume_is_refused_under_each_front_end() {
             site.refuses_all(&volume, false, |byte| guest.write(0, &[byte; 4096]));
         });
         guests.spawn(|| {
+            let volume = site.plain_image("alone");
+            let server = vhost::Server::start_for(&volume, c, "alone.sock", &[]);
+            let mut guest = server.connect();
+            let write = |byte| assert_eq!(vhost::write(&mut guest.queues[0], 0, &[byte; 4096]), 0);
+            site.refuses_all(&volume, false, write);
+        });
+        guests.spawn(|| {
             let (volume, socket) = attach("nbd", "--nbd");
             let mut guest = Nbd::connect(socket.as_ref()).unwrap();
             site.refuses_all(&volume, false, |byte| guest.write(0, &[byte; 4096]));

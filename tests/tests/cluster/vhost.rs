@@ -23,11 +23,15 @@ pub struct Server {
 impl Server {
     /// Serves `/disk` at the socket `name`, and logs to `name.log`.
     pub fn start(c: &Cluster, name: &str, args: &[&str]) -> Server {
+        Server::start_for("/disk", c, name, args)
+    }
+
+    pub fn start_for(volume: &str, c: &Cluster, name: &str, args: &[&str]) -> Server {
         let (etc, socket) = (c.dir.path("etc"), c.dir.path(name));
         let log = fs::File::options().append(true).create(true).open(format!("{socket}.log")).expect("a log");
         let mut command = Command::new(programs().join("pstorage"));
         command
-            .args(["-c", "local", "--etc", &etc, "vhost-user-blk", "/disk", "--socket", &socket])
+            .args(["-c", "local", "--etc", &etc, "vhost-user-blk", volume, "--socket", &socket])
             .args(args);
         let process = Running(
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("it starts"),
