@@ -106,7 +106,7 @@ class Cluster:
             return
         changes = attributes.changes(wanted, self._attributes(self.path(volume)), self._attributes(self.directory))
         if changes:
-            self._run("set-attr", "-p", self.path(volume), *(f"{name}={value}" for name, value in changes.items()))
+            self._run("set-attr", "-p", "-y", self.path(volume), *(f"{name}={value}" for name, value in changes.items()))
 
     def create(self, volume: str, gibibytes: int) -> None:
         self._run("volume", "create", "-p", self.path(volume), f"{gibibytes}G")

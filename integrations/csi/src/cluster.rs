@@ -44,7 +44,7 @@ pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
     // A mistake in one value must change none.
     set(&["set-attr", "--dry-run"], &[&placement[..], &limits].concat())?;
     // Each file has its own placement, while limits apply from above.
-    set(&["set-attr", "-R"], &placement)?;
+    set(&["set-attr", "-R", "--yes"], &placement)?;
     set(&["set-attr"], &limits)
 }
 

@@ -127,6 +127,8 @@ codes! {
          network between them, such as one cable of a bond; other errors mean a full or failing disk";
     OneReplica "ONE_REPLICA" Warning
         "run 'pstorage set-attr -R / replicas=3:2' if three hosts have room for that; to keep one replica, set replicas=1";
+    RedundancyLowered "REDUNDANCY_LOWERED" Warning
+        "run 'pstorage set-attr -R PATH replicas=3:2', or repeat the change with --yes to keep it";
     DomainsNotStrict "DOMAINS_NOT_STRICT" Warning
         "see that enough failure domains have free space, and run 'pstorage set-config mds.alloc.strict_domains=1'";
     PolicyUnsatisfiable "POLICY_UNSATISFIABLE" Warning

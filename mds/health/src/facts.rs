@@ -104,6 +104,8 @@ pub struct Facts {
     pub damaged_backups: Vec<(String, u64)>,
     /// Paths, each with the number of files that its last backup has left out.
     pub incomplete_backups: Vec<(String, u64)>,
+    /// Paths with an [`UNCONFIRMED_REPLICAS`](crate::UNCONFIRMED_REPLICAS), each with its value.
+    pub unconfirmed_replicas: Vec<(String, String)>,
     /// Servers whose clocks disagree with most others, and how many milliseconds they are ahead.
     pub skewed_clocks: Vec<(ClockOwner, i64)>,
     /// The clocks have jumped forward by this much, and what has expired by that alone is kept.

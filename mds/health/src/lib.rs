@@ -34,3 +34,7 @@ pub use outage::overview;
 pub use policy::{FOR_MORE_PLACES, domain_sizes, why_no_auto, why_no_parity_tier, why_uncodable, why_unmet};
 pub use rules::{MAX_NAMED, access_denied, judge, without_master};
 pub use sites::{SiteFacts, TwoSites};
+
+/// A row of the properties that `get-attr` does not show. `set-attr` leaves it where it has lowered the replicas or their
+/// minimum to one without being able to ask. The value describes that change.
+pub const UNCONFIRMED_REPLICAS: &str = "unconfirmed-replicas";

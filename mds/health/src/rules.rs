@@ -370,6 +370,9 @@ impl Rules<'_> {
             }
             self.raised.push(condition);
         }
+        let lowered =
+            self.facts.unconfirmed_replicas.iter().map(|(path, change)| format!("{path} ({change})"));
+        self.raise_for(Code::RedundancyLowered, "nobody has confirmed the change of ", lowered.collect());
         if self.facts.ignores_domains {
             let cause = "a write may be stored in one failure domain only, if the others are full or down";
             self.raise(Code::DomainsNotStrict, cause);

@@ -73,6 +73,7 @@ impl Report<'_, '_> {
             without_domains: in_use.filter(|policy| servers.lack_domains(policy, &accepting)).collect(),
             ignores_domains: cx.state.cluster().config_number(config::STRICT_DOMAINS) == 0,
             has_unchosen_replicas: !cx.state.namespace().has_chosen_replicas(),
+            unconfirmed_replicas: self.unconfirmed_replicas(shows_paths),
             follows_hosts: cx.state.namespace().root_follows_hosts(),
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
@@ -162,6 +163,13 @@ impl Report<'_, '_> {
             late_schedules: self.schedules.lateness(cx.state, cx.wall_ms() / 1000),
             failed_snapshots: self.with_paths(shows_paths, failed_snapshots),
         }
+    }
+
+    fn unconfirmed_replicas(&self, shows_paths: bool) -> Vec<(String, String)> {
+        let namespace = self.cx.state.namespace();
+        let rows = namespace.properties().files_with(health::UNCONFIRMED_REPLICAS);
+        let named = rows.filter(|(file, _)| namespace.named_policy(*file).is_some());
+        self.with_paths(shows_paths, named.map(|(file, change)| (file, change.into())))
     }
 
     fn two_sites(&self) -> Option<health::TwoSites> {

@@ -382,6 +382,35 @@ fn on_terminal(b: &Bare, line: &str, answer: &str) -> (bool, String) {
 }
 
 #[test]
+fn without_a_terminal_one_copy_is_warned_of_until_it_is_undone_or_confirmed() {
+    let b = Bare::new("audit-one-copy").start();
+    let _cs = b.start_cs();
+    b.admin(&["volume", "create", "/vms/a.raw", "1M", "--parents"]).ok();
+    for (line, warning, shown) in [
+        ("-R /vms replicas=3:2", "", ""),
+        ("-n -R /vms replicas=1", "", ""),
+        ("/vms/a.raw replicas=1", "one disk now loses data", ""),
+        ("/vms replicas=2", "one failure domain only", "/vms (replicas 3:2 -> 2:1)"),
+        ("/vms replicas=2 --yes", "", ""),
+        ("-R /vms replicas=3:2", "", ""),
+        ("-R /vms replicas=1", "one disk now loses data", "/vms (replicas 3:2 -> 1:1)"),
+        ("-R /vms replicas=1", "", "/vms (replicas 3:2 -> 1:1)"),
+        ("/vms replicas=3:2", "", "/vms (replicas 3:2 -> 1:1)"),
+        ("-R / replicas=3:2", "", ""),
+        ("/ replicas=1 --yes", "", ""),
+        ("-R / replicas=1", "one disk now loses data", "/ (replicas 3:2 -> 1:1)"),
+    ] {
+        let said = b.admin(&Vec::from_iter(["set-attr"].into_iter().chain(line.split(' ')))).ok().to_string();
+        assert!(said.contains(warning) && said.contains("--yes") != warning.is_empty(), "{line}: {said}");
+        let health = b.admin(&["health"]).text;
+        assert!(
+            health.contains(shown) && health.contains("REDUNDANCY_LOWERED") != shown.is_empty(),
+            "{line}: {health}"
+        );
+    }
+}
+
+#[test]
 fn a_terminal_is_asked_before_redundancy_is_lowered_or_something_is_lost() {
     let mut b = Bare::new("audit-questions").start();
     let token = b.admin(&["make-token", "--role", "client"]).ok().trim().to_string();

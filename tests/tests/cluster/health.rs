@@ -42,7 +42,7 @@ fn a_metadata_server_that_is_down_and_an_impossible_policy_are_not_healthy() {
     c.admin(&["health", "--ignore", "NEW_DATA_REFUSED,POLICY_UNSATISFIABLE"]);
     c.try_admin(&["health", "--ignore", "TYPO"]).refused(&["no such condition", "MDS_DOWN"]);
     assert!(c.try_admin(&["doctor"]).text.contains("[ERR ] health NEW_DATA_REFUSED: "));
-    assert_eq!(c.admin(&["set-attr", "/", "replicas=1"]), "");
+    assert_eq!(c.admin(&["set-attr", "/", "replicas=1", "--yes"]), "");
     assert_eq!(first_line(&c), "Cluster 'local': healthy");
 
     let follower = c.master() % 3 + 1;

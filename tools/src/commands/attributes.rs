@@ -34,7 +34,7 @@ pub struct SetAttr {
     /// Only show what would change.
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Do not ask about less redundancy or fewer snapshots, or about a retention without a unit or with M. Without a terminal nothing is asked either.
+    /// Do not ask about less redundancy or fewer snapshots, or about a retention without a unit or with M. Without a terminal nothing is asked either, but 'health' then shows replicas that were lowered to one.
     #[arg(short = 'y', long)]
     yes: bool,
     /// The file or directory.
@@ -126,17 +126,24 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
     }
     warnings.iter().for_each(|warning| shards::input::warn(warning));
+    let placement = attributes.iter().filter_map(|(name, value, _)| Attribute::parse(name, value).ok());
+    let assigned = losses::Assigned {
+        placement: placement.collect(),
+        encoding: typed.is_some().then_some(encoding),
+        schedule: changes
+            .iter()
+            .rev()
+            .find(|change| change.property().name == SNAPSHOT_SCHEDULE)
+            .and_then(|change| change.value()),
+    };
+    let sets_replicas = attributes.iter().any(|(name, ..)| name == "replicas");
+    let is_confirmed = arguments.yes || crate::is_asking(arguments.yes);
+    let is_risky = sets_replicas && wanted.0.minimum == 1;
+    let unconfirmed = match is_risky && !is_confirmed && !arguments.dry_run {
+        true => assigned.lowers_to_one(&mut link, path, &attr, arguments.recursive)?,
+        false => None,
+    };
     if crate::is_asking(arguments.yes) && !arguments.dry_run {
-        let placement = attributes.iter().filter_map(|(name, value, _)| Attribute::parse(name, value).ok());
-        let assigned = losses::Assigned {
-            placement: placement.collect(),
-            encoding: typed.is_some().then_some(encoding),
-            schedule: changes
-                .iter()
-                .rev()
-                .find(|change| change.property().name == SNAPSHOT_SCHEDULE)
-                .and_then(|change| change.value()),
-        };
         let questions = assigned.questions(&mut link, path, &attr, arguments.recursive)?;
         questions.iter().try_for_each(|question| crate::confirm(false, question))?;
         crate::confirm(warnings.is_empty() || !questions.is_empty(), &format!("Set this on {path}?"))?;
@@ -188,6 +195,9 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let (file, recursive) = (attr.file, false);
         link.ask(ask::SetPolicy { file, name: name.clone(), value: value.clone(), recursive })
             .map_err(|e| format!("{path}: {e}"))?;
+        if let Some(change) = unconfirmed.as_ref().filter(|_| name == "replicas") {
+            warn_of_one_copy(&mut link, path, &attr, &wanted.0, change)?;
+        }
         if arguments.recursive && attr.kind == FileKind::Directory {
             let below = set_below(file, &name, &value, |request| Ok(link.ask(request)?))
                 .map_err(|e| format!("{path}: {e}"))?;
@@ -196,6 +206,11 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
                 println!("{name}={value} is set on {path} and everything below it ({changed} changed).");
             }
         }
+    }
+    // Without -R, the files in a directory keep their few replicas.
+    let reaches_all = arguments.recursive || attr.kind != FileKind::Directory;
+    if sets_replicas && if is_risky { is_confirmed } else { reaches_all } {
+        losses::note_unconfirmed(&mut link, attr.file, None, arguments.recursive)?;
     }
     for change in encodings {
         change
@@ -217,6 +232,32 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         );
     }
     context.tell_json(facts)
+}
+
+/// For a change that nobody could be asked about. `health` shows it only if there is data: scripts and drivers set up new
+/// files and directories this way.
+fn warn_of_one_copy(
+    link: &mut MdsLink,
+    path: &str,
+    attr: &FileAttr,
+    policy: &Policy,
+    change: &str,
+) -> Outcome {
+    let risk = match policy.normal {
+        1 => "the loss of one disk now loses data",
+        _ => "a write may now be stored in one failure domain only",
+    };
+    shards::input::warn(&format!(
+        "{path}: {change}, so {risk}. If that is a mistake, set the replicas again. If not, confirm it with --yes"
+    ));
+    let has_data = match chunks_of(link, attr)? {
+        Some(chunks) => chunks.total > 0,
+        None if attr.kind != FileKind::Directory => false,
+        None => {
+            !link.ask(ask::ReadDir { directory: attr.file, after: String::new(), limit: 1 })?.0.is_empty()
+        }
+    };
+    if has_data { losses::note_unconfirmed(link, attr.file, Some(change.into()), false) } else { Ok(()) }
 }
 
 /// It is no error: servers may be added afterwards, and are when a cluster is set up.

@@ -129,6 +129,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (OneReplica, "degraded", "one replica", |s, f| {
             (s.default_policy.normal, s.default_policy.minimum, f.has_unchosen_replicas) = (1, 1, true)
         }),
+        (RedundancyLowered, "degraded", "/vms (replicas 3:2 -> 1:1)", |_, f| {
+            f.unconfirmed_replicas = vec![("/vms".into(), "replicas 3:2 -> 1:1".into())]
+        }),
         (DomainsNotStrict, "degraded", "one failure domain", |_, f| f.ignores_domains = true),
         (NewDataRefused, "degraded", "too few for the failure domains of /", |_, f| {
             f.without_domains = vec![POLICY.into()]

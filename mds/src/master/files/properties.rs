@@ -7,12 +7,20 @@ use wire::Status;
 use wire::mds_api::{FileKind, MdsReply};
 use wire::property::{self, PropertyRequest};
 
+const MAX_CHANGE_BYTES: usize = 64;
+
 /// Refuses a wrong change, and brings its value into the stored form.
 pub fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), Refusal> {
     let state = servers.state;
     let PropertyRequest::Set { file, name, value, .. } = request else { return Ok(()) };
     let refusal = |status, detail| Refusal { status, detail };
     let unknown = || refusal(Status::InvalidArgument, format!("the attribute '{name}' is unknown"));
+    // Servers of release 0.9 would record it in the audit log, and so come to another state.
+    if name == health::UNCONFIRMED_REPLICAS && state.level() >= wire::FeatureLevel::L10 {
+        // `health` prints the value.
+        let is_plain = |text: &String| text.len() <= MAX_CHANGE_BYTES && !text.contains(char::is_control);
+        return if value.as_ref().is_none_or(is_plain) { Ok(()) } else { Err(unknown()) };
+    }
     let known = property::known(name).ok_or_else(unknown)?;
     if known.directories_only && state.attr(*file)?.kind != FileKind::Directory {
         return Err(refusal(Status::NotDirectory, format!("only a directory can have {name}")));

@@ -28,6 +28,7 @@ pub fn check(request: &MdsRequest, state: &State) -> Result<(), Refusal> {
                 if name == ENCODING
                     || name == COMPRESSION
                     || name == PARITY_TIER
+                    || name == health::UNCONFIRMED_REPLICAS
                     || known(name).is_some_and(|known| known.restrains) =>
             {
                 deny_change(name)

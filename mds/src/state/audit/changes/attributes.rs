@@ -110,8 +110,10 @@ pub(super) fn property(
     state: &State,
     &SetProperty { file, ref name, ref value, recursive }: &SetProperty,
 ) -> Vec<Change> {
-    // Each backup sets the first two. An export follows from an attachment or a target, whose change is recorded.
-    if [LAST_BACKUP, BACKUP_FAULTS].contains(&name.as_str()) || queries::is_export_row(name) {
+    // Each backup sets the first two. The others follow from a change that is recorded: of replicas, an attachment or a target.
+    if [LAST_BACKUP, BACKUP_FAULTS, health::UNCONFIRMED_REPLICAS].contains(&name.as_str())
+        || queries::is_export_row(name)
+    {
         return Vec::new();
     }
     let namespace = state.namespace();
