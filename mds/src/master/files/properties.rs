@@ -16,7 +16,7 @@ pub fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), 
     let refusal = |status, detail| Refusal { status, detail };
     let unknown = || refusal(Status::InvalidArgument, format!("the attribute '{name}' is unknown"));
     // Servers of release 0.9 would record it in the audit log, and so come to another state.
-    if name == health::UNCONFIRMED_REPLICAS && state.level() >= wire::FeatureLevel::L10 {
+    if name == health::UNCONFIRMED_REPLICAS && state.level().has(wire::Feature::RedundancyWarning) {
         // `health` prints the value.
         let is_plain = |text: &String| text.len() <= MAX_CHANGE_BYTES && !text.contains(char::is_control);
         return if value.as_ref().is_none_or(is_plain) { Ok(()) } else { Err(unknown()) };
