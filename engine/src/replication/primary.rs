@@ -1031,6 +1031,11 @@ impl Primary {
         }
         match cargo {
             Cargo::Client(write) => {
+                // The end of a job raises the epoch, which voids a watermark that waits for the tick. Without it the
+                // secondaries would share nothing of this chunk with a related clone that is thawed next.
+                if write.request.conn == crate::coding::OWN && self.flights.is_empty() {
+                    self.send_watermark(cx);
+                }
                 self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
             Cargo::Copy { .. } => self.advance_share(cx),

@@ -250,7 +250,7 @@ impl Bench {
 
     fn deliver(&mut self, from: usize, action: Action) {
         let (to, frame, is_answer) = match action {
-            Action::Reply(CLIENT, frame) => return self.replies.push(frame),
+            Action::Reply(CLIENT | crate::coding::OWN, frame) => return self.replies.push(frame),
             Action::ToMds(request) => {
                 return match *request {
                     CsRequest::Joined { cs, epoch, .. } if epoch == self.epoch => self.joined.push(cs),
@@ -321,6 +321,10 @@ impl Bench {
 
     /// A client's write or, with `None`, discard. True when it was acknowledged.
     fn change(&mut self, blocks: Range<u32>, value: Option<u8>) -> bool {
+        self.change_from(CLIENT, blocks, value)
+    }
+
+    fn change_from(&mut self, conn: ConnId, blocks: Range<u32>, value: Option<u8>) -> bool {
         self.requests += 1;
         let mut head = Head::new(if value.is_some() { Kind::Write } else { Kind::Discard }, self.requests);
         (head.chunk, head.epoch, head.flags) = (CHUNK, self.epoch, flags::GRANT);
@@ -337,7 +341,7 @@ impl Bench {
         frame.head.length_bytes = bytes as u32;
         let primary = self.primary();
         let Side { replication, store, io } = &mut self.sides[primary];
-        replication.on_request(CLIENT, frame, store, io);
+        replication.on_request(conn, frame, store, io);
         self.run();
         let answered =
             self.replies.iter().any(|r| r.head.request == self.requests && r.head.status == Status::Ok);
@@ -488,6 +492,16 @@ fn caught_up(stats: Stats) -> u64 {
 fn copied_whole(stats: Stats) {
     assert_eq!((stats.catch_ups, stats.catch_up_bytes, stats.full_copies), (0, 0, 1));
     assert!(stats.full_copy_bytes >= u64::from(UNITS) * EXTENT_BYTES - 2 * EXTENT_BYTES, "{stats:?}");
+}
+
+#[test]
+fn the_secondaries_get_the_watermark_of_a_jobs_write_without_a_tick() {
+    for (conn, is_at_once) in [(CLIENT, false), (crate::coding::OWN, true)] {
+        let mut b = Bench::new(3);
+        b.change_from(conn, 0..1, Some(2));
+        let watermark = |n: usize| b.sides[n].store.chunk(CHUNK).unwrap().committed;
+        assert_eq!([1, 2].map(|n| watermark(n) == watermark(0)), [is_at_once; 2]);
+    }
 }
 
 #[test]
