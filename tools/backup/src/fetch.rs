@@ -10,15 +10,13 @@ use crate::{EXTENT_BYTES, Error, Result};
 
 /// Bytes between two blobs that are fetched rather than making another request.
 const MAX_GAP_BYTES: u64 = 1 << 20;
-/// It bounds what one request decompresses to, and is a little more than a pack holds of data that does not compress.
-const MAX_ITEMS: usize = 576;
 
 /// Gives back each item, with the contents of its blob if it has one.
 pub fn blobs<T: Send + 'static>(
     repository: &Repository,
     items: impl Iterator<Item = (T, Option<Blob>)>,
 ) -> impl Iterator<Item = (T, Option<Result<Vec<u8>>>)> {
-    let mut items = items.peekable();
+    let (mut items, max_items) = (items.peekable(), repository.store.extents_per_request());
     let jobs = std::iter::from_fn(move || {
         items.peek()?;
         let mut batch = Vec::new();
@@ -29,7 +27,7 @@ pub fn blobs<T: Send + 'static>(
                 && u64::from(blob.offset) <= span.end() + MAX_GAP_BYTES
         };
         while let Some((item, blob)) =
-            items.next_if(|(_, blob)| batch.len() < MAX_ITEMS && span.zip(*blob).is_none_or(is_near))
+            items.next_if(|(_, blob)| batch.len() < max_items && span.zip(*blob).is_none_or(is_near))
         {
             if let Some(blob) = blob {
                 let span = span.get_or_insert(blob);

@@ -8,6 +8,7 @@ use client::keys::{Cipher, Keyring};
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
+use shards::Buf;
 use shards::input::warn;
 use shards::text::none_if_missing;
 use std::ffi::OsStr;
@@ -179,13 +180,13 @@ impl Target for Tree<'_> {
         Ok(())
     }
 
-    fn write(&mut self, at: u64, data: &[u8]) -> Result<()> {
+    fn write(&mut self, at: u64, data: Buf) -> Result<()> {
         let OpenFile { file, size, cipher, shown } = self.open.as_ref().expect("data follows its file");
         let written = match cipher {
             Some(cipher) => {
-                file.write_all_at(&cipher.decrypt(at, data)[..data.len().min((size - at) as usize)], at)
+                file.write_all_at(&cipher.decrypt(at, &data)[..data.len().min((size - at) as usize)], at)
             }
-            None => file.write_all_at(data, at),
+            None => file.write_all_at(&data, at),
         };
         written.map_err(failed(shown))
     }

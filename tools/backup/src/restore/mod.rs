@@ -6,13 +6,16 @@
 //! - a [`Checkpoint`] is stored only after what it describes is durable.
 
 mod clones;
+mod joined;
 mod steps;
 
 use crate::inventory::put_note;
 use crate::manifest::{Entry, Manifest, Node, Xattr};
 use crate::repository::Repository;
 use crate::{EXTENT_BYTES, Error, Result, fetch};
+use joined::Joined;
 use serde::{Deserialize, Serialize};
+use shards::Buf;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -46,7 +49,7 @@ pub trait Target {
     fn reopen(&mut self, entry: &Entry) -> Result<()>;
 
     /// The bytes as they are stored.
-    fn write(&mut self, at: u64, data: &[u8]) -> Result<()>;
+    fn write(&mut self, at: u64, data: Buf) -> Result<()>;
 
     fn zero(&mut self, range: Range<u64>) -> Result<()>;
 
@@ -147,7 +150,7 @@ impl Restore<'_> {
         let mut tasks = self.tasks(&checkpoint, target.can_clone());
         let mut filling = Filling {
             restore: self,
-            target,
+            target: Joined::new(target),
             checkpoint,
             save_at: Instant::now() + CHECKPOINT_EVERY,
             losses: Losses::new(),
@@ -219,7 +222,7 @@ fn is_link(entry: &Entry) -> bool {
 /// A restore while it makes the entries and writes their data.
 struct Filling<'a> {
     restore: &'a Restore<'a>,
-    target: &'a mut dyn Target,
+    target: Joined<'a>,
     checkpoint: Checkpoint,
     save_at: Instant,
     losses: Losses,
@@ -261,9 +264,10 @@ impl Filling<'_> {
         if task.entry >= self.checkpoint.reached.entry {
             self.checkpoint.reached = task.clone();
         }
+        let target = self.target.flushed()?;
         match task.done {
-            Some(_) => self.target.reopen(&entries[task.entry]),
-            None => self.target.make(&entries[task.entry], task.original.map(|original| &entries[original])),
+            Some(_) => target.reopen(&entries[task.entry]),
+            None => target.make(&entries[task.entry], task.original.map(|original| &entries[original])),
         }
     }
 
@@ -274,7 +278,7 @@ impl Filling<'_> {
             Ok(mut data) => {
                 // The blob is shorter if the file has grown since, and a clone has its original's bytes behind it.
                 data.resize((entry.stored_end(end) - extent.at) as usize, 0);
-                self.target.write(extent.at, &data)?;
+                self.target.write(extent.at, data)?;
             }
             Err(fault) => {
                 let is_news = !self.faults.contains(&fault.to_string());
@@ -296,9 +300,9 @@ impl Filling<'_> {
         let whole = range.end - range.end % wire::BLOCK_BYTES as u64;
         if whole < range.end {
             let end = self.restore.manifest.entries[task.entry].stored_end(range.end);
-            self.target.write(whole, &vec![0; (end - whole) as usize])?;
+            self.target.write(whole, vec![0; (end - whole) as usize])?;
         }
-        if range.start < whole { self.target.zero(range.start..whole) } else { Ok(()) }
+        if range.start < whole { self.target.flushed()?.zero(range.start..whole) } else { Ok(()) }
     }
 
     fn lose(&mut self, task: &Task, range: Range<u64>, fault: Error) -> Result<()> {
@@ -328,10 +332,11 @@ impl Filling<'_> {
 
     fn save(&mut self) -> Result<()> {
         let began = Instant::now();
+        let target = self.target.flushed()?;
         self.checkpoint.saved_ms = shards::host::unix_ms();
         let bytes = serde_json::to_vec(&self.checkpoint).expect("it has no map");
         if bytes.len() <= MAX_CHECKPOINT_BYTES {
-            self.target.save(&bytes)?;
+            target.save(&bytes)?;
         }
         // Waiting for a slow disk takes at most a tenth of the time.
         self.save_at = Instant::now() + CHECKPOINT_EVERY.max(10 * began.elapsed());

@@ -46,6 +46,12 @@ pub trait Store: Send + Sync {
     /// Fewer bytes than were asked for, if the object ends before.
     fn get(&self, name: &str, part: Part) -> Result<Vec<u8>>;
 
+    /// How many extents one request should fetch. A bucket is slow to answer, and charges for each request: there it is a
+    /// little more than a pack holds of data that does not compress.
+    fn extents_per_request(&self) -> usize {
+        576
+    }
+
     /// The objects in a folder, with their names in it.
     fn list(&self, folder: &str) -> Result<Vec<Listed>>;
 

@@ -70,6 +70,11 @@ impl Store for RetryingDirectory {
         self.when_there(name, |directory| directory.get(name, part.clone()))
     }
 
+    /// Requests cost next to nothing here. Small ones stay in the processor's cache, and their memory is used again.
+    fn extents_per_request(&self) -> usize {
+        16
+    }
+
     fn list(&self, folder: &str) -> Result<Vec<Listed>> {
         self.when_there(folder, |directory| directory.list(folder))
     }

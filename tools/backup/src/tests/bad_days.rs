@@ -5,6 +5,7 @@ use crate::map::Map;
 use crate::pack::{Blob, read_blob};
 use crate::restore::{Checkpoint, Found, Losses, Restore, Target};
 use proptest::test_runner::RngSeed;
+use shards::{Buf, BufMut};
 
 const DAY_S: u64 = 86_400;
 const YEAR_S: u64 = 365 * DAY_S;
@@ -14,7 +15,8 @@ struct Files {
     all: BTreeMap<String, Vec<u8>>,
     current: String,
     checkpoint: Vec<u8>,
-    writes: usize,
+    /// Their lengths.
+    writes: Vec<usize>,
 }
 
 impl Target for Files {
@@ -39,13 +41,13 @@ impl Target for Files {
         Ok(self.current.clone_from(&entry.path))
     }
 
-    fn write(&mut self, at: u64, data: &[u8]) -> Result<()> {
-        self.writes += 1;
-        Ok(self.all.get_mut(&self.current).unwrap()[at as usize..][..data.len()].copy_from_slice(data))
+    fn write(&mut self, at: u64, data: Buf) -> Result<()> {
+        self.writes.push(data.len());
+        Ok(self.all.get_mut(&self.current).unwrap()[at as usize..][..data.len()].copy_from_slice(&data))
     }
 
     fn zero(&mut self, range: Range<u64>) -> Result<()> {
-        self.write(range.start, &vec![0; (range.end - range.start) as usize])
+        self.write(range.start, BufMut::zeroed((range.end - range.start) as usize).freeze())
     }
 
     fn set_attributes(&mut self, _: &Entry) -> Result<()> {
@@ -211,10 +213,22 @@ fn a_repository_that_vanishes_is_no_loss_and_the_restore_goes_on_within_the_file
     let last_pack = intact.keys().rfind(|name| name.starts_with("packs")).unwrap();
     bench.store.objects.lock().unwrap().retain(|name, _| name != last_pack && !name.starts_with("manifests"));
     let mut files = Files::default();
-    assert!(restore(&bench, manifest, &mut files).is_err() && files.writes > 0);
+    assert!(restore(&bench, manifest, &mut files).is_err() && !files.writes.is_empty());
     *bench.store.objects.lock().unwrap() = intact;
     assert!(restore(&bench, manifest, &mut files).unwrap().is_empty());
-    assert!(files.all[""] == bench.file && files.writes == 4);
+    assert!(files.all[""] == bench.file && files.writes.iter().sum::<usize>() == 4 * EXTENT);
+}
+
+#[test]
+fn neighbouring_extents_are_restored_by_one_write_for_each_mebibyte() {
+    let mut bench = Bench::new(41);
+    bench.file[20 * EXTENT..21 * EXTENT].fill(0);
+    bench.file.truncate(40 * EXTENT + 5);
+    bench.back_up().unwrap();
+    let mut files = Files::default();
+    assert!(restore(&bench, &bench.made[0].0, &mut files).unwrap().is_empty());
+    assert!(files.all[""] == bench.file);
+    assert_eq!(files.writes, [16 * EXTENT, 4 * EXTENT, 11 * EXTENT, 8 * EXTENT + 5]);
 }
 
 #[test]

@@ -150,8 +150,8 @@ impl Target for Tree<'_> {
             .map_err(|error| self.failed(error))
     }
 
-    fn write(&mut self, offset: u64, data: &[u8]) -> backup::Result<()> {
-        self.apply(Record::Data { offset, data: Buf::from_slice(data) })
+    fn write(&mut self, offset: u64, data: Buf) -> backup::Result<()> {
+        self.apply(Record::Data { offset, data })
     }
 
     fn zero(&mut self, range: Range<u64>) -> backup::Result<()> {
