@@ -191,8 +191,6 @@ struct Link {
     proof: Proof,
     /// Close it when everything is sent.
     ending: bool,
-    /// The initiator will not come back by itself, as it does after a cold reset.
-    has_logged_out: bool,
     /// The socket is no longer used. Requests under way still end.
     dead: bool,
     /// The socket was removed from epoll.
@@ -487,7 +485,6 @@ impl Worker {
             clearings: Vec::new(),
             proof: Proof::default(),
             ending: false,
-            has_logged_out: false,
             dead: false,
             buried: false,
             left: false,
@@ -537,11 +534,8 @@ impl Worker {
             if !link.left {
                 let _ = link.stream.shutdown(std::net::Shutdown::Both);
             }
-            if let Some(session) = &link.session {
+            if link.session.is_some() {
                 self.gateway.session_left(&self.place(id, 0));
-                if link.has_logged_out {
-                    self.gateway.logged_out(&session.running, &session.nexus);
-                }
             }
         }
         // The session can't be confirmed any more: drop the commands that wait for that.
@@ -698,8 +692,15 @@ impl Worker {
                 Action::Execute(task) => self.execute(id, link, task),
                 Action::Stands => self.stands(id, link),
                 Action::Reset { task, what } => self.reset(id, link, task, what),
-                // A refused login ends so too, but has no session.
-                Action::End => (link.ending, link.has_logged_out) = (true, link.session.is_some()),
+                Action::End => {
+                    link.ending = true;
+                    // The logout counts before its answer leaves, because the target may be stopped right after that.
+                    // A refused login ends so too, but has no session.
+                    if let Some(session) = &link.session {
+                        self.gateway.session_left(&self.place(id, 0));
+                        self.gateway.logged_out(&session.running, &session.nexus);
+                    }
+                }
             }
         }
     }
