@@ -269,6 +269,9 @@ impl CsShard {
     fn sets_told(&mut self, io: &mut dyn Io, id: u64, sets: Vec<ChunkSet>, withheld: &[ChunkId]) {
         let request = self.session.answered(id);
         let of_damage = matches!(request, Some(CsRequest::Damaged { .. }));
+        if let Some(CsRequest::Suspect { .. }) = request {
+            self.replication.suspicion_answered(&sets);
+        }
         let mut asked: Vec<ChunkId> = match request {
             Some(
                 CsRequest::Suspect { chunks, .. }

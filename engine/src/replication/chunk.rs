@@ -61,7 +61,15 @@ impl Chunk {
             "the epoch of a chunk does not rise"
         );
         // The refused client asks for room, which often changes the set before its write is undone.
-        let follows_refusal = old.as_ref().and_then(Chunk::as_primary).is_some_and(Primary::follows_refusal);
+        let follows_refusal = old.as_ref().and_then(Chunk::as_primary).is_some_and(|old| {
+            let before = &old.set.grant.replicas;
+            old.follows_refusal()
+                && set
+                    .grant
+                    .replicas
+                    .iter()
+                    .all(|now| before.iter().all(|was| was.cs != now.cs || was.addr == now.addr))
+        });
         let (sync_state, carried) = match old {
             None => Default::default(),
             Some(Chunk::Secondary(secondary)) => (secondary.sync_state, Vec::new()),
@@ -297,7 +305,7 @@ fn learn_addresses(record: &mut Chunk, cx: &mut Context, grant: &Grant, is_from_
     match record {
         Chunk::Primary(primary) => {
             if primary.set.learn_addresses(cx.rules.me, grant, is_from_mds) {
-                primary.activate(cx);
+                primary.reconnect(cx);
             }
         }
         Chunk::Secondary(secondary) => _ = secondary.set.learn_addresses(cx.rules.me, grant, is_from_mds),

@@ -454,7 +454,7 @@ impl Replication {
         self.recheck_idle_chunks(peer);
         self.chunks.for_each_busy(context!(self, store, io), &mut |primary, cx| {
             if primary.needs(cx.rules.me, peer) {
-                primary.activate(cx);
+                primary.reconnect(cx);
             }
         });
         self.follow_up(store, io);
@@ -482,6 +482,14 @@ impl Replication {
     }
 
     // ---- messages of the metadata service ----
+
+    /// The MDS has answered a Suspect with these sets. [`Replication::on_sets`] follows.
+    pub fn suspicion_answered(&mut self, sets: &[ChunkSet]) {
+        for set in sets {
+            let primary = self.chunks.primary_mut(set.chunk).filter(|primary| primary.set.epoch == set.epoch);
+            primary.into_iter().for_each(Primary::note_kept_set);
+        }
+    }
 
     /// Handles sets from the MDS: answers to Suspect, Joined, AskSet and, with `of_damage`, to Damaged. Chunks in
     /// `asked` that have no set no longer exist.

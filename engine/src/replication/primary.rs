@@ -298,8 +298,7 @@ impl Primary {
             cx.traces.note(&request.head, status, request.since, None, cx.io);
             request.answer(cx.out, status);
         }
-        let is_delayed = || self.shortage.as_ref().is_some_and(|shortage| shortage.delays_activation(now));
-        if self.is_held_up() && !is_delayed() && self.down_secondary(cx).is_none() {
+        if self.is_held_up() && !self.awaits_space(now) && self.down_secondary(cx).is_none() {
             self.activate(cx);
         }
     }
@@ -479,6 +478,22 @@ impl Primary {
         self.shortage.get_or_insert_default().activation_failed(self.is_suspecting, now);
     }
 
+    /// Whether the next activation is left to a later tick.
+    fn awaits_space(&self, now: Timestamp) -> bool {
+        self.shortage.as_ref().is_some_and(|shortage| shortage.delays_activation(now))
+    }
+
+    /// The metadata service has answered a complaint about a member with the same set.
+    pub fn note_kept_set(&mut self) {
+        self.shortage.iter_mut().for_each(|shortage| shortage.note_kept_set());
+    }
+
+    /// Activates the chunk for a member's new connection, before which that member may have restarted.
+    pub fn reconnect(&mut self, cx: &mut Context) {
+        self.shortage.iter_mut().for_each(|shortage| shortage.follows_refusal = false);
+        self.activate(cx);
+    }
+
     /// Ends the activation. A member may restart before the next one.
     fn interrupt(&mut self) {
         self.enter(Phase::Idle);
@@ -615,7 +630,7 @@ impl Primary {
     fn enqueue(&mut self, cx: &mut Context, request: ClientRequest) {
         self.mark_busy(cx);
         self.queue.push_back(request);
-        if matches!(self.phase, Phase::Idle) {
+        if matches!(self.phase, Phase::Idle) && !self.awaits_space(cx.io.now()) {
             self.activate(cx);
         }
         self.pump(cx);
@@ -1055,6 +1070,7 @@ impl Primary {
     fn write_failed(&mut self, cx: &mut Context, status: Status) {
         match (status, &self.phase) {
             (Status::NoSpace, Phase::Reconciling(_)) => return self.pause_for_space(cx.io.now()),
+            (Status::NoSpace, Phase::Idle) if self.awaits_space(cx.io.now()) => return,
             (Status::NoSpace, Phase::Active) => self.shortage.get_or_insert_default().follows_refusal = true,
             _ => {}
         }

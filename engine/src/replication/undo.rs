@@ -46,6 +46,8 @@ pub(super) struct Shortage {
     pub follows_refusal: bool,
     /// When an activation last failed for lack of space, and whether it did so despite [`Excuse::MemberNeeded`].
     failed: Option<(Timestamp, bool)>,
+    /// The metadata service has answered a complaint about that with the same set.
+    is_set_kept: bool,
     /// Blocks whose overwrite needs space on a member, although it needs none here.
     undone: Vec<Range<u32>>,
 }
@@ -53,6 +55,10 @@ pub(super) struct Shortage {
 impl Shortage {
     pub fn activation_failed(&mut self, is_suspecting: bool, now: Timestamp) {
         self.failed = Some((now, self.excuse(is_suspecting) == Some(Excuse::MemberNeeded)));
+    }
+
+    pub fn note_kept_set(&mut self) {
+        self.is_set_kept = self.failed.is_some();
     }
 
     pub fn has_failed_within(&self, time: Duration, now: Timestamp) -> bool {
@@ -67,7 +73,7 @@ impl Shortage {
     pub fn excuse(&self, is_suspecting: bool) -> Option<Excuse> {
         match self.follows_refusal {
             true => Some(Excuse::WriteRefused),
-            false => (self.failed.is_some() && !is_suspecting).then_some(Excuse::MemberNeeded),
+            false => (self.is_set_kept && !is_suspecting).then_some(Excuse::MemberNeeded),
         }
     }
 

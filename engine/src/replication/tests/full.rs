@@ -29,6 +29,15 @@ impl Bench {
         b
     }
 
+    /// The MDS answers the primary's complaint with the same set.
+    fn member_stays(&mut self) {
+        let sets = vec![self.set_now()];
+        let Side { replication, store, io } = &mut self.sides[0];
+        replication.suspicion_answered(&sets);
+        replication.on_sets(sets, &[CHUNK], false, store, io);
+        self.run();
+    }
+
     fn assert_at_rest(&mut self) {
         self.tick();
         self.assert_equal();
@@ -73,7 +82,7 @@ fn each_of_two_full_members_has_a_write_that_the_other_lacks() {
         b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
         assert_eq!(b.try_read(first), None, "the master may do without the full ones");
         assert_eq!((b.suspected.len(), &b.reason[..]), (1, Status::NoSpace.text()));
-        b.nobody_else_can_lead();
+        b.member_stays();
         b.tick();
         b.assert_at_rest();
         assert_eq!(b.sides[0].contents(), before);
@@ -92,16 +101,33 @@ fn a_write_of_unknown_fate_is_completed_in_the_reserve() {
 }
 
 #[test]
+fn a_write_of_unknown_fate_is_undone_only_when_the_master_has_kept_the_full_member() {
+    let mut b = Bench::new(2);
+    b.store_alone(0, NEW..NEW + 16, 2);
+    let stored = b.sides[0].contents();
+    b.fill(1, WITHOUT_RESERVE);
+    b.set(&[(0, InSync), (1, InSync)]);
+    assert_eq!(b.try_read(NEW), None);
+    // This set is the answer to another question.
+    b.answer_for_set(0);
+    b.tick();
+    assert_eq!(b.sides[0].contents(), stored);
+    b.member_stays();
+    b.assert_at_rest();
+    assert_ne!(b.sides[0].contents(), stored);
+}
+
+#[test]
 fn replicas_that_can_not_be_made_equal_are_tried_once_a_second() {
     let mut b = Bench::with_clone(2);
-    b.store_alone(0, 32..48, 2);
+    b.store_alone(0, 32..64, 2);
     b.fill(1, WITHOUT_RESERVE);
     // The primary can't store the member's contents either.
-    let fault = FaultRule::next(FaultOn::Write, "shard-000/data", FaultEffect::NoSpace).times(3);
+    let fault = FaultRule::next(FaultOn::Write, "shard-000/data", FaultEffect::NoSpace).times(1000);
     b.sides[0].io.fault(fault);
     b.set(&[(0, InSync), (1, InSync)]);
     assert_eq!(b.try_read(32), None);
-    b.nobody_else_can_lead();
+    b.member_stays();
     b.tick();
     let sent = b.sent[0];
     (0..45).for_each(|_| b.pass(Duration::from_millis(20)));
