@@ -94,7 +94,7 @@ impl Removals {
         let verdict = match force {
             true => can_drop(servers, cs, &dependence),
             false => {
-                self.finish(&leaving);
+                self.finish(&leaving, servers);
                 can_drain(servers, cs, room, &dependence)
             }
         };
@@ -109,7 +109,7 @@ impl Removals {
         pace: Pace,
     ) -> Option<Result<(), Refusal>> {
         let leaving = leaving_with(of, servers);
-        self.rehearse(&leaving, servers, pace).inspect(|_| self.finish(&leaving))
+        self.rehearse(&leaving, servers, pace).inspect(|_| self.finish(&leaving, servers))
     }
 
     /// The rehearsal stays, so that a request which has other checks to wait for does not begin it anew.
@@ -126,11 +126,22 @@ impl Removals {
         }
         let rehearsal =
             self.rehearsals.entry(leaving.to_vec()).or_insert_with(|| Rehearsal::new(leaving, servers));
-        Some(has_room(leaving, rehearsal.advance(servers, pace)?))
+        let outcome = rehearsal.advance(servers, pace)?;
+        // What the earlier drains lack anyway is no reason to refuse this one.
+        let draining = leaving_with(&[], servers);
+        if outcome.missing > 0 && !draining.is_empty() && draining != leaving {
+            let earlier =
+                self.rehearsals.entry(draining.clone()).or_insert_with(|| Rehearsal::new(&draining, servers));
+            if outcome.missing <= earlier.advance(servers, pace)?.missing {
+                return Some(Ok(()));
+            }
+        }
+        Some(has_room(leaving, outcome))
     }
 
-    fn finish(&mut self, leaving: &[CsId]) {
+    fn finish(&mut self, leaving: &[CsId], servers: Servers<'_>) {
         self.finished = self.rehearsals.remove(leaving).or(self.finished.take());
+        self.rehearsals.remove(&leaving_with(&[], servers));
     }
 
     /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is

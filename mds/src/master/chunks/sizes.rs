@@ -125,7 +125,8 @@ impl<'a> Sizes<'a> {
     pub fn beside_related_clones(&self, chunk: ChunkId) -> u64 {
         let size = self.of(chunk);
         // The nearest related clone before it brings what they have in common.
-        match self.is_compared_here(chunk, size) || self.related_clones(chunk, Side::Before).next().is_some() {
+        match self.is_compared_here(chunk, size) || self.related_clones(chunk, Side::Before).next().is_some()
+        {
             true => self.unshared_part(chunk, size),
             false => size.held_bytes,
         }

@@ -56,14 +56,15 @@ impl Hindrance {
     pub fn is_passing(self, view: &ChunkView, world: &World<'_>, jobs: &Jobs<'_>) -> bool {
         let is_being_mended = match self {
             Hindrance::LacksReplica => {
-                view.with_role(Role::Learner).next().is_some() && !jobs.is_held_up(view.chunk)
+                view.with_role(Role::Learner).next().is_some()
+                    && !jobs.copy_stands_still(view.chunk, world.servers.now)
             }
             Hindrance::LacksFragment(base) => {
                 let record = world.servers.state.chunks().coded().base(base);
                 let mut fragments = record.into_iter().flat_map(|record| (base.0..).zip(&record.fragments));
                 fragments.any(|(id, fragment)| fragment.next.is_some() && jobs.failures(ChunkId(id)) == 0)
             }
-            Hindrance::NoRoom => view.in_sync().any(|cs| jobs.may_release(cs)),
+            Hindrance::NoRoom => view.in_sync().any(|cs| jobs.may_release(cs, world.servers.now)),
             _ => false,
         };
         is_being_mended || world.servers.phase().awaits_servers()

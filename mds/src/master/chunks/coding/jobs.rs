@@ -70,14 +70,13 @@ impl<'a> Jobs<'a> {
     }
 
     /// Whether work that may soon give it back has space on a server. A copy that stands still keeps its space.
-    pub fn may_release(&self, cs: CsId) -> bool {
+    pub fn may_release(&self, cs: CsId, now: Timestamp) -> bool {
         self.reserved(cs) > 0
-            && !self.work.fills().any(|(_, fill)| fill.is_held_up && fill.learners.contains(&cs))
+            && !self.work.fills().any(|(_, fill)| fill.stands_still(now) && fill.learners.contains(&cs))
     }
 
-    /// Whether the copy to the chunk's learners stands still.
-    pub fn is_held_up(&self, chunk: ChunkId) -> bool {
-        self.work.fill(chunk).is_some_and(|fill| fill.is_held_up)
+    pub fn copy_stands_still(&self, chunk: ChunkId, now: Timestamp) -> bool {
+        self.work.fill(chunk).is_some_and(|fill| fill.stands_still(now))
     }
 
     pub fn is_paused(&self, subject: ChunkId, now: Timestamp) -> bool {

@@ -281,6 +281,16 @@ fn the_only_target_of_a_drain_is_not_drained() {
     assert!(b.why_no_drain(&cs[1..2]).is_some_and(|why| why.contains("draining CS#1, CS#2")));
 }
 
+#[test]
+fn a_drain_that_has_stalled_does_not_block_one_that_fits() {
+    let disks = [(1, 100 * GB), (1, 20 * GB), (2, 100 * GB), (2, 100 * GB), (3, 100 * GB)];
+    let (mut b, cs) = Bench::of_disks(&disks, "3:2");
+    b.fill(&vec![(GB, vec![cs[0], cs[2], cs[4]]); 30]);
+    b.drain(cs[0], true);
+    assert!(b.why_no_drain(&cs[..1]).is_some(), "its host has no room");
+    assert_eq!(b.why_no_drain(&cs[2..3]), None);
+}
+
 /// Two servers with 50 GB in so many chunks that a check takes several ticks, and a third one of this size.
 fn two_to_drain(third_bytes: u64) -> (Bench, Vec<CsId>) {
     let (mut b, cs) = Bench::of_disks(&[(1, 100 * GB), (2, 100 * GB), (3, third_bytes)], "1:1");
