@@ -113,6 +113,7 @@ fn a_write_of_unknown_fate_is_undone_only_when_the_master_has_kept_the_full_memb
     b.tick();
     assert_eq!(b.sides[0].contents(), stored);
     b.member_stays();
+    b.tick();
     b.assert_at_rest();
     assert_ne!(b.sides[0].contents(), stored);
 }
