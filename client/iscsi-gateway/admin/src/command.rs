@@ -517,11 +517,12 @@ fn delete_lun(context: &Context, store: &Store, iqn: &str, lun: u16, deletion: &
 
 fn create_snapshot(context: &Context, store: &Store, snapshot: &OfSnapshot) -> Result {
     let (iqn, lun, name) = (context.iqn(&snapshot.of)?, snapshot.lun, &snapshot.name);
-    store.target(&iqn)?.lun(lun)?;
+    let target = store.target(&iqn)?;
+    target.lun(lun)?;
     if store.snapshots(&iqn)?.iter().any(|s| s.lun == lun && s.name == *name) {
         return Error::refused(format!("LUN {lun} of {iqn} already has a snapshot '{name}'"));
     }
-    store.create_snapshot(&iqn, lun, name)?;
+    store.snapshot_keeping_note(&target, lun, name)?;
     context.done(json!({"iqn": iqn, "lun": lun, "name": name}))
 }
 

@@ -98,6 +98,19 @@ impl Store {
         opened
     }
 
+    /// Takes a snapshot of a LUN that initiators may be waiting for. A gateway that has just stopped it keeps its lease for a
+    /// moment, and would renew that after the snapshot, which looks like a change. So this takes the lease first.
+    pub fn snapshot_keeping_note(&self, target: &Target, lun: u16, name: &str) -> Result {
+        let (iqn, path) = (&target.iqn, self.lun_path(&target.iqn, lun));
+        if self.waiting(iqn)?.is_none() {
+            return self.create_snapshot(iqn, lun, name);
+        }
+        self.keeping_contents(target, || {
+            let volume = Volume::open(self.cluster(), &path, false).map_err(Error::cluster(&path))?;
+            self.create_snapshot(iqn, lun, name).and(volume.close().map_err(Error::cluster(&path)))
+        })
+    }
+
     /// Does something that gives LUNs new versions but leaves their contents as they are.
     pub fn keeping_contents(&self, target: &Target, work: impl FnOnce() -> Result) -> Result {
         let unharmed = match self.waiting(&target.iqn)? {
