@@ -1,7 +1,7 @@
 //! Metrics of a chunk server for Prometheus, by shard. docs/admin-guide/metrics.md explains them.
 
 use crate::CodingStats;
-use crate::store::MapStat;
+use crate::store::{DirectStat, MapStat};
 use ::metrics::{Figures, Histogram};
 use std::time::Duration;
 use wire::ShardIndex;
@@ -15,6 +15,7 @@ pub struct ShardFigures {
     pub active_primaries: u64,
     pub space: Space,
     pub maps: MapStat,
+    pub direct: DirectStat,
     pub coding: CodingStats,
     /// Reads and writes of the store, and requests of clients.
     pub io_times: Histogram,
@@ -33,7 +34,7 @@ pub fn figures(shards: &[ShardFigures]) -> Figures {
 }
 
 fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures) {
-    let ShardFigures { load, space, maps, coding, io_times, read_times, write_times, .. } = figures;
+    let ShardFigures { load, space, maps, direct, coding, io_times, read_times, write_times, .. } = figures;
     f.counter("cs_reads", "Reads of clients", of, load.reads);
     f.counter("cs_writes", "Writes of clients, as primary", of, load.writes);
     f.counter("cs_read_bytes", "Bytes that clients read", of, load.read_bytes);
@@ -87,6 +88,18 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     f.counter("cs_map_copy_hits", "Those of them that the copy on the SSD had", of, maps.copy_hits);
     f.gauge("cs_map_cache_used_bytes", "Memory that map pages take", of, maps.used_bytes);
     f.gauge("cs_map_cache_size_bytes", "Memory that they may take", of, maps.size_bytes);
+    f.counter(
+        "cs_direct_blocks",
+        "Blocks of small writes that were written only once",
+        of,
+        direct.written_blocks,
+    );
+    f.gauge(
+        "cs_remapped_extents",
+        "Extents whose blocks are not together",
+        of,
+        u64::from(direct.remapped_extents),
+    );
     f.gauge("cs_scrub_done_bytes", "Bytes verified in this pass of the scrub", of, load.scrubbed_bytes);
     f.gauge("cs_scrub_size_bytes", "Bytes that the pass has to verify", of, load.scrub_total_bytes);
     f.gauge("cs_scrub_passes", "Completed scrub passes since the server was created", of, load.scrub_passes);

@@ -378,6 +378,7 @@ impl CsShard {
                 self.config.budget.iter().for_each(|budget| store.draw_on(budget.clone()));
 
                 self.store = Some(store);
+                self.allow_new_formats();
             }
             Err(error) => return io.stop(Err(self.last_words(&error))),
         }
@@ -791,6 +792,7 @@ impl CsShard {
             active_primaries: self.replication.active_primaries() as u64,
             space: space(store, io),
             maps: store.map_stat(),
+            direct: store.direct_stat(),
             coding: *self.coding.stats(),
             io_times,
             read_times,

@@ -96,10 +96,20 @@ impl CsShard {
     pub(super) fn cluster_info_written(&mut self, result: std::io::Result<()>) {
         let cluster_info = self.info_record.writing.take().expect("only a write that was begun ends");
         match result {
-            Ok(()) => (self.info_record.recorded, self.info_record.confirmed_on) = (cluster_info, None),
+            Ok(()) => {
+                (self.info_record.recorded, self.info_record.confirmed_on) = (cluster_info, None);
+                self.allow_new_formats();
+            }
             Err(error) => {
                 tracing::warn!(%error, file = self.cluster_info_path(), "feature_level_not_recorded")
             }
+        }
+    }
+
+    /// Once the level is on disk, a program that lacks these formats refuses the directory.
+    pub(super) fn allow_new_formats(&mut self) {
+        if self.info_record.recorded.level.has(wire::level::Feature::DirectWrites) {
+            self.store.iter_mut().for_each(|store| store.allow_direct_writes());
         }
     }
 

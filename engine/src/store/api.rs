@@ -85,7 +85,7 @@ pub struct ChunkInfo {
     /// Stored writes above `committed`. May list too much, never too little.
     pub tail: Tail,
     pub largest_lease: LeaseId,
-    /// The last large write that a start found incomplete.
+    /// The last large or direct write that a start found incomplete.
     pub torn: Sequence,
 }
 
@@ -100,7 +100,7 @@ impl ChunkInfo {
         self.tail.is_empty() && self.committed >= self.last_sequence
     }
 
-    /// Whether older data is in the place of a large write. Either a crash has cut it off, so that it was never
+    /// Whether older data is in the place of a large or direct write. Either a crash has cut it off, so that it was never
     /// acknowledged, or the disk has lost it: only other replicas can tell.
     pub fn is_torn(&self) -> bool {
         self.torn > self.committed
@@ -116,6 +116,14 @@ pub struct MapStat {
     /// Memory that the pages take, and the limit.
     pub used_bytes: u64,
     pub size_bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DirectStat {
+    /// Blocks of small writes that did not pass through the journal, since the start.
+    pub written_blocks: u64,
+    /// Extents that have a displaced block.
+    pub remapped_extents: u32,
 }
 
 #[derive(Debug)]

@@ -5,16 +5,19 @@
 //! that may have partial extents.
 //!
 //! Merges free space, so they also run beside requests, slowly. Relocations save seeks: they wait until the store is
-//! idle, and flash gets none.
+//! idle, and flash gets none. There, a page is sorted (writeback/sort.rs) after a large read or the scrub has met displaced
+//! blocks in it.
 
 use super::chunks::Chunks;
 use super::pages::cache::PageId;
 use super::pages::{MapPage, Place};
 use super::space::Space;
+use super::writeback::sort::{self, Homing};
 use super::{DEFRAG_TIMER, EXTENT_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, bits};
 use shards::Timestamp;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 use wire::ChunkId;
 
@@ -37,6 +40,9 @@ const MAX_RELOCATED_PAGES: u64 = 16;
 /// in each idle tick.
 const CREDIT_PER_BLOCK: u64 = 2;
 const CREDIT_PER_TICK: u64 = 160;
+/// A checkpoint sorts so many blocks when the store is idle, and otherwise.
+const IDLE_HOMINGS: usize = 8192;
+const BUSY_HOMINGS: usize = 512;
 /// Pages beyond these are found again later.
 const MAX_QUEUED: usize = 1 << 16;
 /// A step of the scan visits so many chunks and pages.
@@ -63,6 +69,8 @@ pub(super) struct Room {
     pub is_space_tight: bool,
     /// [`Room::EXTENTS`] can be spared, and no fork waits.
     pub may_relocate: bool,
+    /// Free blocks that sorting may take.
+    pub spare_blocks: usize,
 }
 
 impl Room {
@@ -74,6 +82,7 @@ impl Room {
 pub(super) struct Defrag {
     to_merge: BTreeSet<PageId>,
     to_relocate: BTreeSet<PageId>,
+    to_sort: BTreeSet<PageId>,
     /// The chunk at which the scan goes on.
     scan: Option<ChunkId>,
     /// The next one begins no sooner.
@@ -127,6 +136,36 @@ impl Defrag {
         self.set_timer(parts);
     }
 
+    /// A large read or the scrub has loaded the map pages of these blocks.
+    #[inline(never)]
+    pub fn note_large_read(&mut self, parts: &mut Parts, id: ChunkId, blocks: &Range<u32>) {
+        let extents = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
+        let chunk = &parts.chunks[id];
+        let mut found = extents.filter(|nth| sort::has_free_home(parts, chunk, *nth));
+        if let Some(first) = found.next().filter(|_| self.to_sort.len() < MAX_QUEUED) {
+            let last = found.next_back().unwrap_or(first);
+            self.to_sort.extend((first / PAGE_EXTENTS..=last / PAGE_EXTENTS).map(|number| (id, number)));
+            self.set_timer(parts);
+        }
+    }
+
+    /// The blocks that the checkpoint which begins sorts. It may take `spare` free blocks for them.
+    pub fn take_homings(&mut self, parts: &mut Parts, spare: usize) -> Vec<Homing> {
+        // They are found again when there is space.
+        if spare == 0 {
+            self.to_sort.clear();
+        }
+        let (most, mut homings) =
+            (spare.min(if self.is_idle() { IDLE_HOMINGS } else { BUSY_HOMINGS }), Vec::new());
+        for _ in 0..SCAN_STEP {
+            match self.to_sort.first() {
+                Some(page) if sort::reserve(parts, *page, &mut homings, most) => self.to_sort.pop_first(),
+                _ => break,
+            };
+        }
+        homings
+    }
+
     /// `pages`: those of the job that have not failed, and those whose places have changed.
     pub fn checkpoint_committed(&mut self, parts: &mut Parts, pages: Vec<PageId>) {
         self.is_merging = false;
@@ -147,7 +186,7 @@ impl Defrag {
 
     /// Whether a checkpoint would get a job.
     pub fn has_job(&self, room: Room) -> bool {
-        !self.to_merge.is_empty() || self.relocatable_pages(room) > 0
+        !self.to_merge.is_empty() || !self.to_sort.is_empty() || self.relocatable_pages(room) > 0
     }
 
     fn is_idle(&self) -> bool {
@@ -210,7 +249,8 @@ impl Defrag {
     }
 
     fn set_timer(&mut self, parts: &mut Parts) {
-        let has_work = self.may_merge(parts.space) || !self.to_relocate.is_empty();
+        let has_work =
+            self.may_merge(parts.space) || !self.to_relocate.is_empty() || !self.to_sort.is_empty();
         if has_work && !std::mem::replace(&mut self.is_timer_set, true) {
             self.requests = 0;
             parts.io.set_timer(parts.io.now().after(TICK), DEFRAG_TIMER);

@@ -5,13 +5,15 @@ use super::pages::cache::PageRead;
 use super::pages::copy::MapCopy;
 use super::read::ReadOp;
 use super::recovery::RecoveryOp;
+use super::remap::Remap;
+use super::split::{Part, Split};
 use super::write::DataOp;
 use super::writeback::CheckpointOp;
 use super::{NAMESPACE, StoreConfig, StoreError, record};
 use crate::cache::Cache;
 use crate::records::Records;
 use shards::journal::Journal;
-use shards::{BLOCK_BYTES, Buf, Durability, FileHandle, Io, OpId, OpenHow, Segments};
+use shards::{BLOCK_BYTES, Buf, BufMut, Durability, FileHandle, Io, OpId, OpenHow, Segments};
 use std::io;
 use std::ops::Range;
 
@@ -36,6 +38,9 @@ pub(super) enum Op {
         first: u32,
         count: u32,
     },
+    Part(Part),
+    /// Zeros for these extents of the stock.
+    Stock(Range<u32>),
     Checkpoint(CheckpointOp),
     Scrub,
     Recovery(RecoveryOp),
@@ -44,7 +49,10 @@ pub(super) enum Op {
 /// A file of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum File {
+    /// By the addresses of extents, which the remap table translates.
     Data,
+    /// The same file, by its physical blocks.
+    Physical,
     Journal,
     Pages(PageKind),
 }
@@ -62,7 +70,7 @@ pub struct DiskSample {
     pub batches: u64,
     pub journal_bytes: u64,
     pub reads_wait: bool,
-    /// Large writes, whose data does not pass through the journal.
+    /// Large and direct writes, whose data does not pass through the journal.
     pub writes_wait: bool,
     /// Operations outside the journal, and the oldest that is in flight.
     pub completed: u64,
@@ -75,6 +83,8 @@ pub(super) struct Disk {
     pub journal: Journal,
     pub cache: Option<Cache>,
     pub map_copy: Option<MapCopy>,
+    pub remap: Remap,
+    pub splits: Records<Split>,
     data: FileHandle,
     /// By [`PageKind`].
     pages: [FileHandle; PageKind::ALL.len()],
@@ -117,6 +127,8 @@ impl Disk {
             journal,
             cache: None,
             map_copy,
+            remap: Remap::default(),
+            splits: Records::default(),
             data,
             pages,
             next_id: 1,
@@ -128,7 +140,7 @@ impl Disk {
 
     pub fn handle(&self, file: impl Into<File>) -> FileHandle {
         match file.into() {
-            File::Data => self.data,
+            File::Data | File::Physical => self.data,
             File::Journal => self.journal.file(),
             File::Pages(kind) => self.pages[kind as usize],
         }
@@ -136,7 +148,7 @@ impl Disk {
 
     pub fn path(&self, file: impl Into<File>) -> String {
         match file.into() {
-            File::Data => format!("{}/data", self.config.dir),
+            File::Data | File::Physical => format!("{}/data", self.config.dir),
             File::Journal => self.config.journal_path.clone(),
             File::Pages(kind) => format!("{}/{}", self.config.dir, kind.file()),
         }
@@ -219,7 +231,29 @@ impl Disk {
 
     #[inline]
     pub fn read(&mut self, io: &mut dyn Io, file: impl Into<File>, offset: u64, len: usize, op: Op) {
-        io.read(self.handle(file), offset, len, self.expect(op));
+        let file = file.into();
+        match self.offset_in_file(file, offset, || len) {
+            Some(offset) => io.read(self.handle(file), offset, len, self.expect(op)),
+            None => self.read_split(io, offset, len, op),
+        }
+    }
+
+    /// Like [`Disk::read`]. The completion returns this buffer or another.
+    pub fn read_into(&mut self, io: &mut dyn Io, file: File, offset: u64, buffer: BufMut, op: Op) {
+        match self.offset_in_file(file, offset, || buffer.len()) {
+            Some(offset) => io.read_into(self.handle(file), offset, buffer, self.expect(op)),
+            None => self.read_split(io, offset, buffer.len(), op),
+        }
+    }
+
+    /// `None` if the range is in pieces.
+    #[inline]
+    fn offset_in_file(&self, file: File, offset: u64, bytes: impl FnOnce() -> usize) -> Option<u64> {
+        if self.remap.is_empty() || file != File::Data {
+            Some(offset)
+        } else {
+            self.physical_offset(offset, bytes())
+        }
     }
 
     /// After a read error in `file`: reads something else on its disk, to find out whether the disk works at all. A
@@ -239,7 +273,10 @@ impl Disk {
         how: Durability,
         op: Op,
     ) {
-        io.write(self.handle(file), offset, parts, how, self.expect(op));
+        match self.offset_in_file(file, offset, || parts.iter().map(|part| part.len()).sum()) {
+            Some(offset) => io.write(self.handle(file), offset, parts, how, self.expect(op)),
+            None => self.write_split(io, offset, parts, how, op),
+        }
     }
 
     /// Puts the map page with this number in `maps` into the copy on the SSD, if there is one. Nothing waits for that.

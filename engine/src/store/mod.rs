@@ -3,13 +3,13 @@
 //! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in extents of 64 KiB), and
 //! metadata in pages with two places each: `index` (the chunks), `maps` (their extents, and the checksums of their
 //! blocks), `checksums` (of the map pages), `units` (which extents are used), `shares` (which are used by several
-//! chunks), `bases` (which are bases of partial extents). `links` and `pairs` say where the map pages are, and `deltas`
-//! logs small changes of all of them. Map pages are loaded on demand, within a memory budget; the other metadata is in
+//! chunks), `bases` (which are bases of partial extents). `links` and `pairs` say where the map pages are,
+//! `remap` where the displaced blocks of extents are, and `deltas` logs small changes of all of them. Map pages are loaded on demand, within a memory budget; the other metadata is in
 //! memory. Blocks of `data` that are read repeatedly may also be in a cache on SSD (`crate::cache`).
 //!
 //! Invariants:
-//! - a request is reported as done only when it is durable: its journal records, and for large writes also the extents
-//!   they describe;
+//! - a request is reported as done only when it is durable: its journal records, and for large and direct writes also
+//!   the blocks that they describe;
 //! - memory (pages, overlay, chunk info) reflects exactly the requests that were reported as done;
 //! - data of acknowledged writes is overwritten in place only while the journal holds the new data;
 //! - metadata on disk changes in checkpoints, each of which is valid as a whole or not at all; the atomic write that
@@ -23,13 +23,14 @@
 //!
 //! | part | owns |
 //! |---|---|
-//! | `disk` | files, journal, read cache, operations in flight |
+//! | `disk` | files, journal, read cache, operations in flight; the table `remap`, by which `split` reads and writes |
 //! | `chunks` | the chunks in memory: info, map pages, overlay of small writes, range locks; slots of the index |
 //! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
 //! | `pages` | formats of the metadata; loading of map pages, their pool, delta log and copy, the metadata scrub |
 //! | `legacy` | the pass that moves the map pages of old releases to the pool |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress; `payload` puts the parts of a read together |
+//! | `direct` | whether the shard is busy, the batch of direct writes, and the growth of their stock |
 //! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
 //! | `related_clones` | nothing: it compares chunks, and shares extents among them |
 //! | `sharing` | nothing: it lets chunks share map pages, and copies one before it changes |
@@ -49,6 +50,7 @@ mod chunks;
 mod clone;
 mod count_scan;
 mod defrag;
+mod direct;
 mod disk;
 mod legacy;
 mod order;
@@ -62,9 +64,12 @@ mod read;
 mod record;
 mod recovery;
 mod related_clones;
+mod remap;
 mod request;
 mod sharing;
 mod space;
+mod sparse;
+mod split;
 mod throttle;
 mod verified;
 mod write;
@@ -80,6 +85,7 @@ use chunks::overlay::max_blocks_in_memory;
 use chunks::{Chunk, Chunks};
 use clone::{Cloning, Work};
 use defrag::{Defrag, Job, Room};
+use direct::Direct;
 pub use disk::DiskSample;
 use disk::{Disk, Op};
 use legacy::Migration;
@@ -94,6 +100,7 @@ use read::{Reads, Want};
 use recovery::{Findings, Recovery};
 use request::{Ended, Lock, Request, Suspended};
 use shards::journal::{Checkpoint, Outcome as JournalOutcome};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, Io, OpId, PushInPlace, TimerId, Timestamp};
 #[cfg(test)]
 pub(crate) use space::admission::CHECK_DISK_EVERY;
@@ -138,6 +145,11 @@ const THROTTLE_TIMER: TimerId = TimerId(NAMESPACE | 9);
 const DEFRAG_TIMER: TimerId = TimerId(NAMESPACE | 10);
 const COPY_FILL_TIMER: TimerId = TimerId(NAMESPACE | 11);
 const SLICE_TIMER: TimerId = TimerId(NAMESPACE | 12);
+const STOCK_TIMER: TimerId = TimerId(NAMESPACE | 13);
+/// Frees the next slice of retired space.
+const RETIRED_TIMER: TimerId = TimerId(NAMESPACE | 14);
+/// A read of so many blocks asks for their sorting.
+const LARGE_READ_BLOCKS: usize = 2 * EXTENT_BLOCKS as usize;
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
@@ -190,6 +202,7 @@ pub struct Store {
     suspended: Suspended,
     reads: Reads,
     writes: Writes,
+    direct: Direct,
     writeback: Writeback,
     throttle: Throttle,
     defrag: Defrag,
@@ -203,8 +216,9 @@ pub struct Store {
     /// During the present event, something has happened that may decide the writes that wait for free extents.
     space_changed: bool,
     outcomes: Vec<Outcome>,
-    /// Empty; kept to reuse its memory.
+    /// Empty; kept to reuse their memory.
     journal_outcomes: Vec<JournalOutcome>,
+    written: Vec<WriteKey>,
 }
 
 impl Store {
@@ -230,6 +244,7 @@ impl Store {
             suspended: Suspended::default(),
             reads: Reads::default(),
             writes: Writes::default(),
+            direct: Direct::default(),
             writeback: Writeback::default(),
             throttle: Throttle::default(),
             defrag: Defrag::default(),
@@ -243,12 +258,22 @@ impl Store {
             space_changed: false,
             outcomes,
             journal_outcomes: Vec::new(),
+            written: Vec::new(),
         })
     }
 
     /// Right after [`Store::open`]: the store becomes ready only when its journal is empty.
     pub(crate) fn drain_journal_first(&mut self) {
         self.phase.recovery().findings.must_drain = true;
+    }
+
+    /// From now on the store may use the formats of direct writes. [`Store::event_ends`] must follow each event.
+    pub fn allow_direct_writes(&mut self) {
+        self.direct.is_allowed = true;
+    }
+
+    pub fn direct_stat(&self) -> DirectStat {
+        DirectStat { written_blocks: self.direct.written_blocks, remapped_extents: self.disk.remap.len() }
     }
 
     pub fn is_ready(&self) -> bool {
@@ -700,7 +725,7 @@ impl Store {
     }
 
     pub(crate) fn map_stat(&self) -> MapStat {
-        self.pages.stat(&self.disk.config)
+        self.pages.stat(&self.disk)
     }
 
     /// Saves the table of the read cache before a shutdown. True when nothing is left to write.
@@ -731,6 +756,7 @@ impl Store {
             (PageKind::Bases, &self.space.bases.counts.pages),
             (PageKind::Links, &self.chunks.pool.links.pages),
             (PageKind::Pairs, &self.chunks.pool.pairs.pages),
+            (PageKind::Remap, &self.disk.remap.pages),
         ];
         let counts = counts.map(|(kind, pages)| (kind, pages.written.len()));
         self.scrub.start(&self.chunks.index.checksum_pages, counts, self.chunks.deltas.shape());
@@ -765,7 +791,13 @@ impl Store {
     /// Handles the end of a disk operation; false if it is not one of the store.
     pub fn on_disk(&mut self, io: &mut dyn Io, op: OpId, result: io::Result<Buf>) -> bool {
         if op.0 >> 56 == NAMESPACE >> 56 {
-            let op = self.disk.completed(op);
+            let (op, result) = match self.disk.completed(op) {
+                Op::Part(part) => match self.disk.part_done(io, part, result) {
+                    Some(whole) => whole,
+                    None => return true,
+                },
+                op => (op, result),
+            };
             if !self.is_broken() {
                 let handled = self.completed(io, op, result);
                 self.check(handled);
@@ -829,6 +861,11 @@ impl Store {
                     self.start_checkpoint(io);
                 }
             }
+            STOCK_TIMER => self.direct.stock.on_timer(parts!(self, io)),
+            RETIRED_TIMER => {
+                self.free_expired(io);
+                self.follow_up(io);
+            }
             MIGRATION_TIMER => self.migrate(io),
             COPY_FILL_TIMER => self.copy_fill.step(parts!(self, io)),
             DEFRAG_TIMER => {
@@ -845,6 +882,9 @@ impl Store {
 
     /// To be called after every event, or after none (`Journal::event_ends`).
     pub fn event_ends(&mut self, io: &mut dyn Io) {
+        if self.writes.batches.has_next() && !io.more_follows() {
+            self.writes.batches.start_next(io, &mut self.disk);
+        }
         self.disk.journal.event_ends(io);
     }
 
@@ -859,10 +899,16 @@ impl Store {
                 }
             }
             Op::Write(op) => {
-                for key in self.writes.on_data(&self.disk, op, result)? {
-                    self.write_part_done(io, key)?;
-                }
+                let mut written = std::mem::take(&mut self.written);
+                self.writes.on_data(&self.disk, op, result, &mut written)?;
+                written.drain(..).try_for_each(|key| self.write_part_done(io, key))?;
+                self.written = written;
                 self.writes.sync_data(io, &mut self.disk);
+            }
+            Op::Part(_) => unreachable!("only the whole of a split operation ends"),
+            Op::Stock(run) => {
+                self.direct.stock.on_filled(parts!(self, io), run, result)?;
+                self.space_changed = true;
             }
             Op::MapPage(read) => self.page_read(io, read, result)?,
             Op::MapCopy => self.disk.map_copy.as_mut().expect("a store keeps its copy").write_done(),
@@ -956,7 +1002,7 @@ impl Store {
         if self.is_pressed() {
             self.start_checkpoint(io);
         }
-        self.pages.shrink(&self.disk.config, &mut self.chunks, self.writeback.committed());
+        self.pages.shrink(&self.disk, &mut self.chunks, self.writeback.committed());
     }
 
     /// Stops the store if a part has failed.
@@ -1224,6 +1270,11 @@ impl Store {
         blocks: Range<u32>,
         want: Want,
     ) {
+        if !self.disk.remap.is_empty()
+            && (blocks.len() >= LARGE_READ_BLOCKS && want == Want::Data || matches!(want, Want::Sums(_)))
+        {
+            self.defrag.note_large_read(parts!(self, io), chunk.id, &blocks);
+        }
         if let Some(result) = self.reads.start(parts!(self, io), ticket, chunk, blocks, want) {
             self.finish(ticket, result);
         }
@@ -1235,6 +1286,7 @@ impl Store {
             true => Needs::of_pending(blocks),
             false => Needs::of(&self.chunks[op.chunk], blocks, &self.space),
         };
+        self.admission.divert(&mut needs, blocks, &self.space, &self.chunks);
         let mut verdict = self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks);
         // Another program has taken the reserve for overwrites, so there are no new extents to replace the old ones.
         if verdict == Verdict::NoSpace && !needs.is_new && write::fits_journal(&op, &self.disk) {
@@ -1243,12 +1295,24 @@ impl Store {
         }
         match verdict {
             Verdict::Fits => {
+                needs.is_direct |= self.goes_direct(io, &op, blocks, &needs);
                 self.admission.admit(&needs);
                 self.writes.start_write(parts!(self, io), ticket, op, &needs);
             }
             Verdict::Later => self.wait_for_space(io, ticket, op),
             Verdict::NoSpace => self.admit_to_own_extent(io, ticket, op, blocks),
         }
+    }
+
+    #[inline]
+    fn goes_direct(&mut self, io: &mut dyn Io, op: &WriteOp, blocks: &Range<u32>, needs: &Needs) -> bool {
+        let is_direct = self.direct.is_allowed
+            && needs.is_small()
+            && self.is_flash()
+            && self.direct.is_wanted(self.chunks.held(op.chunk), op, blocks, self.writes.in_progress())
+            && self.direct.finds_blocks(parts!(self, io), &self.admission, (op, blocks), needs);
+        self.direct.written_blocks += if is_direct { blocks.len() as u64 } else { 0 };
+        is_direct
     }
 
     /// The last resort of a write that may use the reserve, such as that of a discard to the header of an overlay. In an
@@ -1277,8 +1341,9 @@ impl Store {
     #[cold]
     fn wait_for_space(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp) {
         self.suspended.wait_for_space(parts!(self, io), Request::Write(ticket, op));
-        if self.chunks.backlog.extents > 0 || self.space.waits_for_checkpoint() || self.writeback.is_running()
-        {
+        let frees_space =
+            self.chunks.backlog.extents > 0 || self.waiting_blocks() > 0 || self.space.waits_for_checkpoint();
+        if frees_space || self.writeback.is_running() {
             self.start_checkpoint(io);
         }
     }
@@ -1327,6 +1392,9 @@ impl Store {
             self.unlock(io, chunk, id);
             self.chunks.remove_if_unused(chunk);
             self.space_changed = true;
+            if on(Mutant::ReuseBlocksEarly) {
+                self.chunks.backlog.retired.drain(..).for_each(|(_, block)| self.space.free_block(block));
+            }
         }
         Ok(())
     }
@@ -1477,6 +1545,13 @@ impl Store {
             || self.chunks.backlog.in_memory > max_blocks_in_memory(&self.disk.config) / 2
             || self.writes.stalled() > 0
             || self.writeback.meter().takes_longer(&self.chunks.backlog, CHECKPOINT_TIME)
+            || direct::is_checkpoint_due(self.waiting_blocks(), &self.space)
+    }
+
+    /// The physical blocks that are taken twice until a checkpoint: one for each direct write since the last.
+    #[inline]
+    fn waiting_blocks(&self) -> usize {
+        self.chunks.backlog.direct + self.chunks.backlog.retired.len()
     }
 
     pub fn is_flash(&self) -> bool {
@@ -1500,14 +1575,17 @@ impl Store {
         } else {
             let (applied_before, is_urgent) = (self.writes.applied_before(), self.requests_wait());
             let options = self.checkpoint_options(io);
+            self.space.stamp_retired(self.writes.durable_before());
+            self.space.must_not_grow = self.admission.must_not_grow(&self.space, &self.chunks);
             let started = self.writeback.start(parts!(self, io), applied_before, options, is_urgent);
             self.check(started);
         }
     }
 
     fn checkpoint_options(&mut self, io: &mut dyn Io) -> Options {
-        let job =
-            self.room_for_job(io).map_or_else(Job::default, |room| self.defrag.take_job(&self.chunks, room));
+        let room = self.room_for_job(io);
+        let job = room.map_or_else(Job::default, |room| self.defrag.take_job(&self.chunks, room));
+        let homings = self.defrag.take_homings(parts!(self, io), room.map_or(0, |room| room.spare_blocks));
         let (space, chunks) = (&self.space, &self.chunks);
         // The log makes its file grow, whereas a map page has the space for its next version.
         let logs_deltas = !self.admission.is_disk_tight(space, chunks);
@@ -1523,6 +1601,7 @@ impl Store {
                 &self.chunks,
             ),
             job,
+            homings,
         }
     }
 
@@ -1537,6 +1616,12 @@ impl Store {
                 budget: self.writeback.budget(&self.disk),
                 is_space_tight: self.admission.is_tight(space, chunks),
                 may_relocate: !clones_wait && self.admission.has_plenty(Room::EXTENTS, space, chunks),
+                spare_blocks: match !clones_wait && self.admission.has_plenty(0, space, chunks) {
+                    true => {
+                        (self.admission.spare_extents(space, chunks) / 2 * u64::from(EXTENT_BLOCKS)) as usize
+                    }
+                    false => 0,
+                },
             },
         )
     }
@@ -1568,7 +1653,13 @@ impl Store {
             }
             Progress::Committed { clones, is_periodic, pages } => {
                 self.space.checkpoint_committed(self.writeback.committed(), self.reads.oldest());
-                if self.space.has_vacated() {
+                let (retired, cut) = (&mut self.chunks.backlog.retired, self.writeback.trimmed());
+                self.space.expire_retired(retired, cut, self.reads.oldest());
+                self.free_expired(io);
+                if self.space.has_vacated()
+                    || self.space.has_retired()
+                    || !self.chunks.backlog.retired.is_empty()
+                {
                     self.writeback.mark_dirty(io);
                 }
                 self.scrub.checkpoint_committed(parts!(self, io), &mut self.writeback);
@@ -1582,6 +1673,14 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    fn free_expired(&mut self, io: &mut dyn Io) {
+        self.space_changed = true;
+        if self.space.free_expired(&mut self.disk.remap) {
+            // A timer for the present moment would fire in this loop iteration.
+            io.set_timer(io.now().after(Duration::from_nanos(1)), RETIRED_TIMER);
+        }
     }
 
     /// After a checkpoint: starts the next one if that must not wait for the timer.

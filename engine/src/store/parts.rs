@@ -30,6 +30,7 @@ impl Parts<'_> {
             PageKind::Bases => &mut self.space.bases.counts.pages,
             PageKind::Links => &mut self.chunks.pool.links.pages,
             PageKind::Pairs => &mut self.chunks.pool.pairs.pages,
+            PageKind::Remap => &mut self.disk.remap.pages,
             PageKind::Map | PageKind::Checksums | PageKind::Deltas => unreachable!("these are no page sets"),
         }
     }

@@ -132,7 +132,7 @@ impl OfClone {
         }
         let newer = overlay().map(|(block, newer)| match &newer.held {
             Held::Memory(bytes) => (block, bytes.clone(), newer.crc),
-            Held::Journal(_) => unreachable!("such a read waits for the clone's checkpoint"),
+            _ => unreachable!("such a read waits for the clone's checkpoint"),
         });
         Some(Box::new(OfClone { id, newer: newer.collect() }))
     }
@@ -256,12 +256,7 @@ impl Reads {
                 None => BufMut::for_disk(run.count as usize * BLOCK_BYTES),
             };
             let Some(hit) = hit else {
-                io.read_into(
-                    disk.handle(run.file),
-                    run.offset,
-                    buffer,
-                    disk.expect(Op::Read(ReadOp::Blocks(key, run))),
-                );
+                disk.read_into(io, run.file, run.offset, buffer, Op::Read(ReadOp::Blocks(key, run)));
                 continue;
             };
             let Hit { file, offset_bytes, .. } = hit;
@@ -576,6 +571,7 @@ fn location_of(chunk: &Chunk, block: u32) -> (BlockCrc, Location<'_>) {
         return match &newer.held {
             Held::Memory(bytes) => (newer.crc, Location::Memory(bytes)),
             Held::Journal(offset) => (newer.crc, on_disk(File::Journal, *offset)),
+            Held::Direct { block, .. } => (newer.crc, on_disk(File::Physical, block * BLOCK_BYTES as u64)),
         };
     }
     match (chunk.stored_crc(block), chunk.place(block / EXTENT_BLOCKS)) {

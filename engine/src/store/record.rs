@@ -2,14 +2,15 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 0 | kind: 1 write, 2 large write, 3 discard, 4 epoch, 5 delete, 6 failed, 7 clone |
+//! | 0 | kind: 1 write, 2 large write, 3 discard, 4 epoch, 5 delete, 6 failed, 7 clone, 8 direct write |
 //! | 1..4 | sequence minus [`Record::complete`], signed; the largest number: nothing is complete |
 //! | 4..8 | epoch |
 //! | 8..16 | chunk |
 //! | 16..24, 24..32, 32..40 | sequence, committed, lease |
 //! | 40..44, 44..48 | first block, number of blocks |
-//! | then | write: a CRC per block (the payload holds the blocks); large write: a CRC per block, then the place of each extent; clone: the original |
+//! | then | write: a CRC per block (the payload holds the blocks); large write: a CRC per block, then the place of each extent; clone: the original; direct write: a CRC per block, then the physical block of each |
 
+use super::remap::home_of;
 use super::{EXTENT_BLOCKS, MAX_BLOCKS, WriteVersion};
 use shards::fields::{u32_at, u64_at};
 use smallvec::SmallVec;
@@ -22,9 +23,10 @@ const MAX_LAG: i64 = (1 << 23) - 1;
 
 /// Extents of `data` in one record of a large write.
 pub(super) type Places = SmallVec<[u32; 16]>;
+pub(super) type PhysicalBlocks = SmallVec<[u64; 2]>;
 
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Kind<Crcs = BlockCrcs, Extents = Places> {
+pub(super) enum Kind<Crcs = BlockCrcs, Extents = Places, Blocks = PhysicalBlocks> {
     /// The payload holds the blocks.
     Write {
         crcs: Crcs,
@@ -33,6 +35,11 @@ pub(super) enum Kind<Crcs = BlockCrcs, Extents = Places> {
     LargeWrite {
         crcs: Crcs,
         places: Extents,
+    },
+    /// Blocks that are in `data` at these physical blocks (direct/).
+    Direct {
+        crcs: Crcs,
+        physical: Blocks,
     },
     Discard,
     Epoch,
@@ -46,7 +53,7 @@ pub(super) enum Kind<Crcs = BlockCrcs, Extents = Places> {
 }
 
 /// A write lends its lists to its records. Those of a replay own theirs.
-pub(super) type BorrowedKind<'a> = Kind<&'a [BlockCrc], &'a [u32]>;
+pub(super) type BorrowedKind<'a> = Kind<&'a [BlockCrc], &'a [u32], &'a [u64]>;
 
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Record<K = Kind> {
@@ -58,9 +65,16 @@ pub(super) struct Record<K = Kind> {
     pub kind: K,
 }
 
-impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>> Record<Kind<Crcs, Extents>> {
+impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>, Blocks: AsRef<[u64]>>
+    Record<Kind<Crcs, Extents, Blocks>>
+{
     /// A record that completes nothing.
-    pub fn new(chunk: ChunkId, version: WriteVersion, blocks: Range<u32>, kind: Kind<Crcs, Extents>) -> Self {
+    pub fn new(
+        chunk: ChunkId,
+        version: WriteVersion,
+        blocks: Range<u32>,
+        kind: Kind<Crcs, Extents, Blocks>,
+    ) -> Self {
         Record { chunk, version, complete: Sequence(0), blocks, kind }
     }
 
@@ -82,6 +96,7 @@ impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>> Record<Kind<Crcs, Extents>>
             Kind::Delete => 5,
             Kind::Failed => 6,
             Kind::Clone { .. } => 7,
+            Kind::Direct { .. } => 8,
         };
         let mut head = [0; HEAD_BYTES];
         let lag = (self.version.sequence.0.wrapping_sub(self.complete.0) as i64).clamp(-MAX_LAG, MAX_LAG);
@@ -95,13 +110,16 @@ impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>> Record<Kind<Crcs, Extents>>
         head[44..48].copy_from_slice(&(self.blocks.end - self.blocks.start).to_le_bytes());
         out.clear();
         out.extend_from_slice(&head);
-        if let Kind::Write { crcs } | Kind::LargeWrite { crcs, .. } = &self.kind {
+        if let Kind::Write { crcs } | Kind::LargeWrite { crcs, .. } | Kind::Direct { crcs, .. } = &self.kind {
             for crc in crcs.as_ref() {
                 out.extend_from_slice(&crc.0.to_le_bytes());
             }
         }
         if let Kind::LargeWrite { places, .. } = &self.kind {
             places.as_ref().iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
+        }
+        if let Kind::Direct { physical, .. } = &self.kind {
+            physical.as_ref().iter().for_each(|block| out.extend_from_slice(&block.to_le_bytes()));
         }
         if let Kind::Clone { from } = self.kind {
             out.extend_from_slice(&from.0.to_le_bytes());
@@ -118,6 +136,7 @@ impl Record {
             Kind::LargeWrite { places, .. } => {
                 (start | end) % EXTENT_BLOCKS == 0 && !places.contains(&u32::MAX)
             }
+            Kind::Direct { physical, .. } => physical.iter().all(|block| *block < home_of(u32::MAX).start),
             Kind::Clone { .. } => start == end,
             _ => true,
         };
@@ -132,8 +151,12 @@ impl Record {
             return Err(format!("record of {} bytes", b.len()));
         }
         let (first, count) = (u32_at(b, 40), u32_at(b, 44));
-        let crc_words = if b[0] <= 2 { count as usize } else { 0 };
-        let place_words = if b[0] == 2 { (count / EXTENT_BLOCKS) as usize } else { 0 };
+        let crc_words = if b[0] <= 2 || b[0] == 8 { count as usize } else { 0 };
+        let place_words = match b[0] {
+            2 => (count / EXTENT_BLOCKS) as usize,
+            8 => crc_words.saturating_mul(2),
+            _ => 0,
+        };
         let words = if b[0] == 7 { 2 } else { crc_words.saturating_add(place_words) };
         if b.len() != HEAD_BYTES + words.saturating_mul(4) {
             return Err(format!("record of kind {} with {count} blocks in {} bytes", b[0], b.len()));
@@ -150,6 +173,10 @@ impl Record {
             5 => Kind::Delete,
             6 => Kind::Failed,
             7 => Kind::Clone { from: ChunkId(u64_at(b, HEAD_BYTES)) },
+            8 => Kind::Direct {
+                crcs: crcs(),
+                physical: (0..crc_words).map(|i| u64_at(b, HEAD_BYTES + 4 * crc_words + 8 * i)).collect(),
+            },
             other => return Err(format!("record of kind {other}")),
         };
         let end = first.checked_add(count).ok_or("blocks beyond the end of any chunk")?;
@@ -202,6 +229,7 @@ mod tests {
         let kinds = [
             (Kind::Write { crcs: smallvec![BlockCrc(7)] }, 1),
             (Kind::LargeWrite { crcs: smallvec![BlockCrc(1); 16], places: smallvec![4] }, 16),
+            (Kind::Direct { crcs: smallvec![BlockCrc(7); 2], physical: smallvec![1 << 35, 3] }, 2),
             (Kind::Discard, 5),
             (Kind::Epoch, 0),
             (Kind::Delete, 0),
@@ -233,8 +261,11 @@ mod tests {
         ]
         .concat();
         assert_eq!(record.encode()[..], golden[..]);
-        let clone = Record { blocks: 0..0, kind: Kind::Clone { from: ChunkId(5) }, ..record.clone() };
+        let clone: Record = Record { blocks: 0..0, kind: Kind::Clone { from: ChunkId(5) }, ..record.clone() };
         assert_eq!(clone.encode()[..], [&[7], &golden[1..40], &[0; 8], &5u64.to_le_bytes()].concat());
+        let kind = Kind::Direct { crcs: smallvec![BlockCrc(7)], physical: smallvec![1 << 35] };
+        let direct: Record = Record { kind, ..record.clone() };
+        assert_eq!(direct.encode()[..], [&[8], &golden[1..], &[0, 0, 0, 0, 8, 0, 0, 0]].concat());
         let far = 1 << 30;
         for (sequence, complete, lag, read) in
             [(3, 1, [2, 0, 0], 1), (3, 5, [0xfe, 0xff, 0xff], 5), (far, 7, [0xff, 0xff, 0x7f], 0)]

@@ -5,6 +5,7 @@ mod budget;
 mod clones;
 mod cuts;
 mod deltas;
+mod direct;
 mod flips;
 mod legacy;
 mod map_copy;
@@ -69,6 +70,9 @@ struct Bench {
     next: u64,
     /// The watermark that writes carry.
     committed: Sequence,
+    /// It calls [`Store::event_ends`] as a node does, unless further requests follow in this loop iteration.
+    ends_events: bool,
+    is_iteration_open: bool,
 }
 
 impl Bench {
@@ -114,10 +118,15 @@ impl Bench {
             broken: None,
             next: 1,
             committed: Sequence(0),
+            ends_events: false,
+            is_iteration_open: false,
         }
     }
 
     fn gather(&mut self) {
+        if self.ends_events && !self.is_iteration_open {
+            self.store.event_ends(&mut self.io);
+        }
         for outcome in self.store.outcomes() {
             match outcome {
                 Outcome::Ready => {}
@@ -298,6 +307,12 @@ impl Bench {
         if self.store.writeback.is_behind() {
             self.apply();
         }
+        for _ in 0..3 {
+            if self.store.space.has_retired() || self.store.waiting_blocks() > 0 {
+                self.apply();
+            }
+        }
+        self.pass(Duration::from_nanos(1));
         let (mut named, mut bases): (BTreeMap<u32, u16>, BTreeMap<u32, u16>) = Default::default();
         let mut pairs = BTreeSet::new();
         let mut shared_extents = 0;
@@ -338,6 +353,7 @@ impl Bench {
         }
         let taken = self.store.space.extents.total() - self.store.space.extents.free();
         assert_eq!(taken, named.len() as u32, "seed {seed}: extents leak");
+        self.check_blocks(named.into_keys(), seed);
     }
 
     /// A map page as the disk and the delta log have it.

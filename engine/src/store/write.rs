@@ -2,7 +2,8 @@
 //!
 //! A write is split into whole extents (large path: they go to new extents of `data`, with one record per 1 MiB) and
 //! the rest (small path: journal records with the payload). All parts are written at the same time. The write is done
-//! when all records are durable in the journal and, for extents, the data file is synced.
+//! when all records are durable in the journal and, for extents, the data file is synced. On a busy shard the small
+//! path is direct (direct/): its blocks go to free blocks of `data`, and its records name these.
 //!
 //! Invariants:
 //! - memory changes only when a write is durable, all at once;
@@ -10,10 +11,11 @@
 
 use super::chunks::overlay::{Backlog, Held, NewBlock, max_blocks_in_memory};
 use super::chunks::{Awaited, Chunk, Chunks};
+use super::direct::{BatchKey, Batches};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
 use super::pages::Place;
-use super::record::{BorrowedKind, Kind, Record};
+use super::record::{BorrowedKind, Kind, PhysicalBlocks, Record};
 use super::request::Lock;
 use super::space::admission::{Admission, Needs};
 use super::space::{Extents, Space};
@@ -41,12 +43,10 @@ const JOURNAL_PARTS: u64 = 8;
 /// The place of a mutation in the table of those in progress. It is also the token of its records in the journal.
 pub(super) type WriteKey = usize;
 
-/// An operation on `data` for large writes.
+/// An operation on `data` for large and direct writes.
 pub(super) enum DataOp {
-    Write {
-        key: WriteKey,
-        durability: Durability,
-    },
+    Write(WriteKey),
+    Direct(BatchKey),
     /// One sync serves all writes whose data was written during the previous one.
     Sync(Vec<WriteKey>),
 }
@@ -80,8 +80,8 @@ enum Change {
         from: ChunkId,
     },
     Delete,
-    /// A write whose data found no space, and the extents that it had taken.
-    Failed(Placed),
+    /// A write whose data found no space, and the extents and blocks that it had taken.
+    Failed(Placed, PhysicalBlocks),
 }
 
 /// Where the whole extents of a write are in `data`, in order.
@@ -95,8 +95,11 @@ struct Data {
     placed: Placed,
     /// What the journal has not taken yet.
     unrecorded: Pieces,
-    /// Offsets of the durable payloads in the journal's file.
-    payloads_at: SmallVec<[u64; 2]>,
+    /// Offsets of the durable payloads in the journal's file, or the physical block of each small one if it `is_direct`.
+    small_at: PhysicalBlocks,
+    is_direct: bool,
+    /// Its extents are durable only after a sync.
+    needs_sync: bool,
     /// Extents that the small blocks may need when they are written back.
     small_extents: u64,
     data_writes_left: u32,
@@ -149,6 +152,7 @@ pub(super) struct Writes {
     /// Large writes that need the next sync, and whether one is running.
     to_sync: Vec<WriteKey>,
     is_syncing: bool,
+    pub batches: Batches,
     /// All batches of the journal that begin before this are durable.
     durable_before: Position,
     /// The last record; kept to reuse its memory.
@@ -175,6 +179,11 @@ impl Writes {
         self.stalled.len()
     }
 
+    #[inline]
+    pub fn in_progress(&self) -> usize {
+        self.running.len()
+    }
+
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.running.is_empty()
@@ -188,7 +197,8 @@ impl Writes {
         let WriteOp { chunk, version, payload, crcs, .. } = op;
         let first = op.offset_bytes / BLOCK_BYTES as u32;
         let blocks = first..first + crcs.len() as u32;
-        let whole = if needs.is_all_small { first..first } else { whole_extents(&blocks) };
+        let mut whole = if needs.is_all_small { first..first } else { whole_extents(&blocks) };
+        whole.end -= needs.diverted_extents * EXTENT_BLOCKS;
         let is_large = !whole.is_empty();
         let unrecorded = Pieces::new(&blocks, &whole);
         let data = || Data {
@@ -197,7 +207,9 @@ impl Writes {
             unrecorded,
             whole,
             placed: Placed::new(),
-            payloads_at: SmallVec::new(),
+            small_at: SmallVec::new(),
+            is_direct: needs.is_direct,
+            needs_sync: false,
             small_extents: needs.small_extents,
             data_writes_left: 0,
             found_no_space: false,
@@ -205,6 +217,9 @@ impl Writes {
         let key = self.add(parts, ticket, chunk, version, blocks, || Change::Data(data()));
         if is_large {
             self.running[key].write_extents(parts, key);
+        }
+        if needs.is_direct {
+            self.running[key].write_blocks(parts.space, &mut self.batches, key);
         }
         if !self.stalled.is_empty() || self.append(parts.io, parts.disk, parts.chunks, key).is_err() {
             self.stalled.push_back(key);
@@ -307,7 +322,7 @@ impl Writes {
                     data.next_record(write.blocks.start, &mut rest)
                 }
                 Change::Discard => (write.blocks.clone(), Kind::Discard, Buf::empty()),
-                Change::Failed(_) => (write.blocks.clone(), Kind::Failed, Buf::empty()),
+                Change::Failed(..) => (write.blocks.clone(), Kind::Failed, Buf::empty()),
                 Change::NoOp => (0..0, Kind::Epoch, Buf::empty()),
                 Change::Clone { from } => (0..0, Kind::Clone { from: *from }, Buf::empty()),
                 Change::Delete => (0..0, Kind::Delete, Buf::empty()),
@@ -315,8 +330,10 @@ impl Writes {
             let urgency = match kind {
                 // Only small writes need memory until a checkpoint. When they must wait for it, the journal still
                 // accepts other records.
-                Kind::Write { .. } if chunks.backlog.is_full(&disk.config) => return Err(Full),
-                Kind::Write { .. } => Urgency::Usual,
+                Kind::Write { .. } | Kind::Direct { .. } if chunks.backlog.is_full(&disk.config) => {
+                    return Err(Full);
+                }
+                Kind::Write { .. } | Kind::Direct { .. } => Urgency::Usual,
                 // The earlier records of this write hold back the trimming.
                 Kind::Failed => Urgency::Unblocks,
                 _ => Urgency::Urgent,
@@ -355,48 +372,59 @@ impl Writes {
         self.durable_before = Position(position.0 + 1);
         let write = &mut self.running[key];
         write.first_position.get_or_insert(position);
-        if let Change::Data(data) = &mut write.change {
-            data.payloads_at.push(payload_at);
+        if let Change::Data(data) = &mut write.change
+            && !data.is_direct
+        {
+            data.small_at.push(payload_at);
         }
     }
 
-    /// Returns the writes whose data is durable. [`Writes::part_done`] must follow for each, then
+    /// Adds the writes whose data is durable to `done`. [`Writes::part_done`] must follow for each, then
     /// [`Writes::sync_data`].
     pub fn on_data(
         &mut self,
         disk: &Disk,
         op: DataOp,
         result: io::Result<Buf>,
-    ) -> Result<SmallVec<[WriteKey; 1]>, StoreError> {
+        done: &mut Vec<WriteKey>,
+    ) -> Result<(), StoreError> {
         let found_no_space = match result {
             Ok(_) => false,
-            Err(source)
-                if source.kind() == io::ErrorKind::StorageFull && matches!(op, DataOp::Write { .. }) =>
-            {
+            Err(source) if source.kind() == io::ErrorKind::StorageFull && !matches!(op, DataOp::Sync(_)) => {
                 true
             }
             // The disk may be absent: an error for the write would count as damage of each chunk that is written. And
             // after a failed sync, the contents of the disk are unknown.
             Err(source) => return Err(disk.io_error(File::Data, source)),
         };
-        let (key, durability) = match op {
-            DataOp::Write { key, durability } => (key, durability),
+        match op {
+            DataOp::Write(key) => self.data_written(key, found_no_space, done),
+            DataOp::Direct(batch) => {
+                if let Some(batch) = self.batches.run_done(batch, found_no_space) {
+                    batch.writes.iter().for_each(|key| self.data_written(*key, batch.found_no_space, done));
+                    self.batches.recycle(batch);
+                }
+            }
             DataOp::Sync(keys) => {
                 self.is_syncing = false;
-                return Ok(keys.into());
+                done.extend(keys);
             }
-        };
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn data_written(&mut self, key: WriteKey, found_no_space: bool, done: &mut Vec<WriteKey>) {
         let Change::Data(data) = &mut self.running[key].change else {
             unreachable!("nothing else writes data")
         };
         data.found_no_space |= found_no_space;
         data.data_writes_left -= 1;
-        match (data.data_writes_left, durability) {
-            (0, Durability::Durable) => return Ok(smallvec![key]),
-            (0, Durability::Buffered) => self.to_sync.push(key),
+        match (data.data_writes_left, data.needs_sync) {
+            (0, false) => done.push(key),
+            (0, true) => self.to_sync.push(key),
             _ => {}
         }
-        Ok(SmallVec::new())
     }
 
     /// Starts a sync of `data` if writes wait for one and none is running.
@@ -424,12 +452,14 @@ impl Writes {
             assert!(data.data_writes_left == 0, "a write ends before it is durable");
             admission.write_ended(data.small_extents);
             if data.found_no_space {
-                write.change = Change::Failed(std::mem::take(&mut data.placed));
+                let blocks =
+                    if data.is_direct { std::mem::take(&mut data.small_at) } else { SmallVec::new() };
+                write.change = Change::Failed(std::mem::take(&mut data.placed), blocks);
                 self.cancel(parts, key);
                 return Ok(None);
             }
         }
-        let found_no_space = matches!(write.change, Change::Failed(_));
+        let found_no_space = matches!(write.change, Change::Failed(..));
         let ended = WriteEnded { ticket: write.ticket, chunk: write.chunk, id: write.id, found_no_space };
         for place in write.take_effect(parts, self.durable_before) {
             parts.space.drop_place(parts.disk, place)?;
@@ -473,15 +503,36 @@ impl Write {
         let in_place = data.placed.iter().all(|extent| !extents.is_hole(*extent));
         let durability = if in_place { Durability::Durable } else { Durability::Buffered };
         self.parts_left += 1;
-        data.data_writes_left = runs.len() as u32;
+        (data.data_writes_left, data.needs_sync) = (runs.len() as u32, !in_place);
         let mut next = data.whole.start - self.blocks.start;
         for (extent, count) in runs {
             let mut buffers = parts.io.parts();
             buffers.push(data.bytes_of(next..next + count * EXTENT_BLOCKS));
             next += count * EXTENT_BLOCKS;
-            let op = Op::Write(DataOp::Write { key, durability });
-            parts.disk.write(parts.io, File::Data, u64::from(extent) * EXTENT_BYTES, buffers, durability, op);
+            let op = Op::Write(DataOp::Write(key));
+            parts.disk.write(
+                parts.io,
+                File::Physical,
+                u64::from(extent) * EXTENT_BYTES,
+                buffers,
+                durability,
+                op,
+            );
         }
+    }
+
+    /// Takes free blocks for the small ones of a direct write, and adds them to the next batch.
+    #[inline]
+    fn write_blocks(&mut self, space: &mut Space, batches: &mut Batches, key: WriteKey) {
+        let Change::Data(data) = &mut self.change else { unreachable!("nothing else writes data") };
+        self.parts_left += u32::from(data.data_writes_left == 0);
+        data.data_writes_left += 1;
+        for block in pieces(&self.blocks, &data.whole).flatten() {
+            let (physical, nth) = (space.take_block(), block - self.blocks.start);
+            data.small_at.push(physical);
+            batches.add_block(physical, data.bytes_of(nth..nth + 1));
+        }
+        batches.add_write(key);
     }
 
     /// Applies the durable mutation to memory. Returns the places that the chunk no longer names.
@@ -490,7 +541,8 @@ impl Write {
         let Parts { chunks, space, disk, .. } = parts;
         let position = self.first_position.expect("it is durable");
         match &self.change {
-            Change::Failed(placed) => {
+            Change::Failed(placed, blocks) => {
+                chunks.backlog.retired.extend(blocks.iter().map(|block| (durable_before, *block)));
                 placed.iter().for_each(|extent| space.extents.release(*extent));
                 return Vec::new();
             }
@@ -524,13 +576,17 @@ impl Write {
         } else {
             Vec::new()
         };
-        let mut pieces = Pieces::new(&self.blocks, &data.whole);
-        for payload_at in &data.payloads_at {
-            let Some(piece) = pieces.next_small() else { break };
+        let (mut pieces, mut small_at) =
+            (Pieces::new(&self.blocks, &data.whole), data.small_at.iter().copied());
+        let mut next_at = || small_at.next().expect("a durable write has its places");
+        while let Some(piece) = pieces.next_small() {
+            let payload_at = if data.is_direct { 0 } else { next_at() };
             for block in piece.clone() {
                 let nth = block - self.blocks.start;
-                let held = if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
-                    Held::Journal(*payload_at).block((block - piece.start) as usize)
+                let held = if data.is_direct {
+                    Held::Direct { block: next_at(), named_before: durable_before }
+                } else if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
+                    Held::Journal(payload_at).block((block - piece.start) as usize)
                 } else if is_large {
                     // A slice would keep the whole large write in memory.
                     Held::Memory(Buf::from_slice(&data.bytes_of(nth..nth + 1)))
@@ -560,6 +616,11 @@ impl Data {
         let blocks = small.clone().or_else(|| rest.next_large()).expect("a record is left");
         let within = blocks.start - first..blocks.end - first;
         let crcs = &self.crcs[within.start as usize..within.end as usize];
+        if small.is_some() && self.is_direct {
+            let skipped = if blocks.start < self.whole.start { 0 } else { self.whole.len() };
+            let physical = &self.small_at[within.start as usize - skipped..][..blocks.len()];
+            return (blocks, Kind::Direct { crcs, physical }, Buf::empty());
+        }
         if small.is_some() {
             return (blocks, Kind::Write { crcs }, self.bytes_of(within));
         }

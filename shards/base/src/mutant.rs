@@ -135,6 +135,10 @@ pub enum Mutant {
     IgnoreDeltas,
     /// A partial extent goes on reading a block from its base after the block was written.
     KeepBaseBlocks,
+    /// A replay does not verify the blocks of direct writes, so it accepts a torn batch.
+    TrustDirectWrites,
+    /// A block that a direct write has replaced is free at once, although the journal still names it.
+    ReuseBlocksEarly,
     /// The copy of a shared map page lacks the changes that the delta log has of that page.
     CopyLacksDeltas,
     /// The copy of a shared map page does not count as a reference to its extents.

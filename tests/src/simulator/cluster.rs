@@ -238,7 +238,7 @@ impl Cluster {
         ip(4, 0)
     }
 
-    fn hosts(&self, place: Place) -> Vec<HostId> {
+    pub(super) fn hosts(&self, place: Place) -> Vec<HostId> {
         match place {
             Place::Mds(n) => vec![self.mds[n]],
             Place::Cs(n) => self.cs[n].hosts.clone(),

@@ -22,6 +22,7 @@ mod checks;
 mod cluster;
 pub mod coding;
 mod consistency;
+mod direct_writes;
 mod disasters;
 mod domains;
 mod fences;

@@ -135,6 +135,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("forks-amid-faults", super::first_writes::forks_amid_faults),
     ("spares-are-returned", super::first_writes::spares_are_returned),
     ("write-meets-returned-spare", super::first_writes::write_meets_returned_spare),
+    ("power-fails-in-a-batch", super::direct_writes::power_fails_in_a_batch),
     ("forks-share-map-pages", super::shared_pages::forks_share_map_pages),
     ("space-equals-the-model", super::space::space_equals_the_model),
     ("usage-counts-once", super::space::usage_counts_once),

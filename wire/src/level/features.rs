@@ -41,6 +41,7 @@ features! {
     L10 QuorumLayoutWarning "the warning about the places of metadata servers";
     L10 RedundancyWarning "the warning about lowered redundancy";
     L10 ThriftyCoding "a change of code without replicas, a thaw that keeps sharing, and a rebase on a full server";
+    L10 DirectWrites "writing small blocks only once";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";
 }

@@ -46,6 +46,8 @@ pub struct Chunk {
     pub written_before: Position,
     /// How many pages of `awaited` were not in memory when the last block came.
     pub cold_pages: u32,
+    /// The block behind the last small write, where a stream would go on.
+    pub next_block: u16,
     /// A fork has got its pages since the start.
     pub was_forked: bool,
     /// The master has a count of its extents, none of them has got another place since, and no work is left for it.

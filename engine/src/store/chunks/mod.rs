@@ -42,7 +42,7 @@ pub struct Chunks {
     table: Table,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
     appeared: BTreeSet<ChunkId>,
-    /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
+    /// Large and direct writes that recovery has found incomplete. Those that are committed by now were written again.
     torn: Vec<(ChunkId, TailEntry)>,
     pub pending: PendingClones,
     pub watches: Watches,
@@ -204,7 +204,7 @@ impl Chunks {
         self.table.iter_mut().for_each(|chunk| chunk.partial &= chunk.exists);
     }
 
-    /// During recovery: these blocks of a large write have their previous contents.
+    /// During recovery: these blocks of a large or direct write have their previous contents.
     pub fn note_torn(&mut self, id: ChunkId, write: TailEntry) {
         let info = &mut self.held(id).info;
         info.torn = info.torn.max(write.sequence);

@@ -1,5 +1,6 @@
 //! Blocks of small writes that are not in `data` yet. Up to a limit their data is in memory; beyond it, the data is
-//! only in the journal, from which reads and checkpoints read it back. So the journal may be larger than memory.
+//! only in the journal, from which reads and checkpoints read it back. So the journal may be larger than memory. The
+//! block of a direct write is in `data`, but waits here too, until a checkpoint gives it its address.
 //!
 //! Invariant: the journal is not trimmed beyond a block that an entry refers to, because a checkpoint only trims what
 //! it has removed from the overlay. A read that began before its block left the overlay may therefore find other data
@@ -25,6 +26,11 @@ pub enum Held {
     Memory(Buf),
     /// Offset in the journal's file.
     Journal(u64),
+    /// A physical block of `data`, which no record from this position on names. It is retired when it leaves the overlay.
+    Direct {
+        block: u64,
+        named_before: Position,
+    },
 }
 
 impl Held {
@@ -34,7 +40,13 @@ impl Held {
         match self {
             Held::Memory(bytes) => Held::Memory(bytes.slice(at..at + BLOCK_BYTES)),
             Held::Journal(offset) => Held::Journal(offset + at as u64),
+            Held::Direct { .. } => unreachable!("a direct write has no payload"),
         }
+    }
+
+    #[inline]
+    pub fn is_direct(&self) -> bool {
+        matches!(self, Held::Direct { .. })
     }
 }
 
@@ -126,8 +138,13 @@ impl Overlay {
         let older = self.key_at(rank, block);
         let has_neighbour = rank > 0 && self.key_at(rank - 1, block - 1).is_some()
             || self.key_at(rank + usize::from(older.is_some()), block + 1).is_some();
-        let newer = backlog.add(newer, !has_neighbour);
+        let mut newer = backlog.add(newer, !has_neighbour);
         if let Some(key) = older {
+            // A replay may find a direct write torn, and then needs the older record. So the checkpoint that trims that one
+            // takes this block in its place, which needs no request.
+            if newer.held.is_direct() {
+                (newer.position, newer.generation) = (self.blocks[key].position, self.blocks[key].generation);
+            }
             return Some(std::mem::replace(&mut self.blocks[key], newer));
         }
         self.order.insert(rank, Listed { number, key: self.blocks.insert(newer) as u16 });
@@ -140,13 +157,13 @@ impl Overlay {
         &mut self,
         blocks: Range<u32>,
         backlog: &mut Backlog,
-        mut goes: impl FnMut(u32, &OverlayBlock) -> bool,
+        mut goes: impl FnMut(u32, &mut OverlayBlock) -> bool,
     ) {
         let ranks = self.ranks(blocks);
         let mut kept = ranks.start;
         for rank in ranks.clone() {
             let listed = self.order[rank];
-            if goes(listed.number.into(), &self.blocks[listed.key.into()]) {
+            if goes(listed.number.into(), &mut self.blocks[listed.key.into()]) {
                 backlog.remove(self.blocks.remove(listed.key.into()));
             } else {
                 self.order[kept] = listed;
@@ -215,6 +232,9 @@ impl Overlay {
 pub struct Backlog {
     pub blocks: usize,
     pub in_memory: usize,
+    pub direct: usize,
+    /// Physical blocks that have left the overlays, each until the journal is trimmed up to a position (space/retired.rs).
+    pub retired: Vec<(Position, u64)>,
     /// Blocks that need a disk request of their own.
     apart: usize,
     /// Upper bound for the extents that these blocks need.
@@ -259,7 +279,9 @@ impl Backlog {
         NewBlock { held, crc, position, needs_extent }: NewBlock,
         is_apart: bool,
     ) -> OverlayBlock {
+        let is_apart = is_apart && !held.is_direct();
         self.blocks += 1;
+        self.direct += usize::from(held.is_direct());
         self.apart += usize::from(is_apart);
         self.in_memory += usize::from(matches!(held, Held::Memory(_)));
         self.extents += usize::from(needs_extent);
@@ -270,6 +292,10 @@ impl Backlog {
     pub fn remove(&mut self, block: OverlayBlock) {
         self.removed.add(block.generation);
         self.blocks -= 1;
+        if let Held::Direct { block, named_before } = block.held {
+            self.direct -= 1;
+            self.retired.push((named_before, block));
+        }
         self.apart -= usize::from(block.is_apart);
         self.in_memory -= usize::from(matches!(block.held, Held::Memory(_)));
         self.extents -= usize::from(block.needs_extent);
@@ -282,7 +308,7 @@ impl Backlog {
             true => self.cold_pages + self.map_pages / CHANGES_PER_PAGE,
             false => self.map_pages,
         };
-        (self.apart + self.blocks / BLOCKS_PER_REQUEST as usize) as u64 + u64::from(pages)
+        (self.apart + (self.blocks - self.direct) / BLOCKS_PER_REQUEST as usize) as u64 + u64::from(pages)
     }
 
     /// Whether small writes must wait for a checkpoint.

@@ -14,7 +14,7 @@ use super::{CheckpointId, MapPage, PAIR_BYTES, PageKind, check, map_number, owne
 use crate::store::chunks::Chunks;
 use crate::store::disk::{Disk, Op};
 use crate::store::space::Space;
-use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreConfig, StoreError, sharing};
+use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreError, sharing};
 use shards::journal::Attempt;
 use shards::mutant::{Mutant, on};
 use shards::{Buf, Io};
@@ -150,8 +150,9 @@ impl PageCache {
         self.clock.len().saturating_sub(self.dropped)
     }
 
-    pub fn stat(&self, config: &StoreConfig) -> MapStat {
-        let (used_bytes, size_bytes) = (self.in_memory() as u64 * MAP_PAGE_MEMORY, config.map_cache_bytes);
+    pub fn stat(&self, disk: &Disk) -> MapStat {
+        let used_bytes = self.in_memory() as u64 * MAP_PAGE_MEMORY + disk.remap.memory_bytes();
+        let size_bytes = disk.config.map_cache_bytes;
         MapStat { misses: self.misses, copy_hits: self.copy_hits, used_bytes, size_bytes }
     }
 
@@ -360,11 +361,14 @@ impl PageCache {
         self.clock.push_back(page);
     }
 
-    /// Drops clean pages that were not used since the last sweep, while the cache exceeds its budget.
+    /// Drops clean pages that were not used since the last sweep, while the cache exceeds what the remap table leaves of
+    /// its budget.
     #[inline]
-    pub fn shrink(&mut self, config: &StoreConfig, chunks: &mut Chunks, committed: CheckpointId) {
-        if self.clock.len() as u64 * MAP_PAGE_MEMORY > config.map_cache_bytes {
-            self.sweep((config.map_cache_bytes / MAP_PAGE_MEMORY) as usize, chunks, committed);
+    pub fn shrink(&mut self, disk: &Disk, chunks: &mut Chunks, committed: CheckpointId) {
+        let all = disk.config.map_cache_bytes;
+        let budget = all - disk.remap.memory_bytes().min(all / 2);
+        if self.clock.len() as u64 * MAP_PAGE_MEMORY > budget {
+            self.sweep((budget / MAP_PAGE_MEMORY) as usize, chunks, committed);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Pages of the metadata files `index`, `maps`, `checksums`, `units`, `shares`, `bases`, `links` and `pairs`:
+//! Pages of the metadata files `index`, `maps`, `checksums`, `units`, `shares`, `bases`, `links`, `pairs` and `remap`:
 //! 4 KiB each, with two places.
 //!
 //! Every page contains the number of the checkpoint that wrote it (writeback/). A checkpoint writes each page to the
@@ -44,10 +44,11 @@ pub enum PageKind {
     Bases,
     Links,
     Pairs,
+    Remap,
 }
 
 impl PageKind {
-    pub const ALL: [PageKind; 9] = [
+    pub const ALL: [PageKind; 10] = [
         PageKind::Index,
         PageKind::Map,
         PageKind::Units,
@@ -57,15 +58,17 @@ impl PageKind {
         PageKind::Bases,
         PageKind::Links,
         PageKind::Pairs,
+        PageKind::Remap,
     ];
     /// The files that a [`PageSet`] describes, in the order in which a start loads them.
-    pub const TABLES: [PageKind; 6] = [
+    pub const TABLES: [PageKind; 7] = [
         PageKind::Index,
         PageKind::Units,
         PageKind::Shares,
         PageKind::Bases,
         PageKind::Pairs,
         PageKind::Links,
+        PageKind::Remap,
     ];
 
     fn magic(self) -> &'static [u8; 8] {
@@ -79,6 +82,7 @@ impl PageKind {
             PageKind::Bases => b"PSBASES1",
             PageKind::Links => b"PSLINKS1",
             PageKind::Pairs => b"PSPAIRS1",
+            PageKind::Remap => b"PSREMAP1",
         }
     }
 
@@ -93,6 +97,7 @@ impl PageKind {
             PageKind::Bases => "bases",
             PageKind::Links => "links",
             PageKind::Pairs => "pairs",
+            PageKind::Remap => "remap",
         }
     }
 }

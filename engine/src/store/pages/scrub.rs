@@ -57,7 +57,7 @@ pub struct MetadataScrub {
 
 impl MetadataScrub {
     /// Starts a pass, unless one is running.
-    pub fn start(&mut self, index_checksum_pages: &[u8], page_counts: [(PageKind, usize); 6], deltas: Shape) {
+    pub fn start(&mut self, index_checksum_pages: &[u8], page_counts: [(PageKind, usize); 7], deltas: Shape) {
         if !self.to_read.is_empty() {
             return;
         }

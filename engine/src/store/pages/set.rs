@@ -88,7 +88,7 @@ impl PageSet {
     }
 }
 
-/// The contents of a file that consists of words: `units`, `shares`, `bases`, `links` or `pairs`.
+/// The contents of a file that consists of words: `units`, `shares`, `bases`, `links`, `pairs` or `remap`.
 pub trait WordTable {
     fn kind(&self) -> PageKind;
 

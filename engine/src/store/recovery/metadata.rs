@@ -122,6 +122,9 @@ impl MetadataLoader {
                 parts.chunks.pool.pairs.pages.loaded(kind, page, written);
                 parts.chunks.pool.pairs.load(page, &words);
             }
+            PageKind::Remap => parts.disk.remap.load(page, written, &words).map_err(|found| {
+                parts.disk.corrupt(kind, pages::offset(number, written.place), "a row for each extent", found)
+            })?,
             PageKind::Links => load_links(parts, page, written, &words)?,
             _ => unreachable!("these have no words"),
         }
@@ -136,9 +139,14 @@ impl MetadataLoader {
         if self.sum != self.root.sum {
             let (kind, number) = self.odd.first().copied().unwrap_or((PageKind::Index, 0));
             let expected = format!("all pages as checkpoint {} left them", self.root.committed.0);
-            let found = "an older version of a page, in one of the files index, units, shares, bases, links, pairs and deltas";
+            let found = "an older version of a page, in one of the files index, units, shares, bases, links, pairs, remap and deltas";
             return Err(parts.disk.corrupt(kind, pages::offset(number, 0), expected, found));
         }
+        parts.space.find_free_blocks(&mut parts.disk.remap).map_err(|block| {
+            let expected =
+                "blocks with one user, within the capacity of this chunk server (was it made smaller?)";
+            parts.disk.corrupt(PageKind::Remap, 0, expected, format!("block {block}"))
+        })?;
         parts.chunks.index.find_free_slots();
         parts.chunks.all_loaded();
         let mut deltas = std::mem::take(&mut parts.chunks.deltas);

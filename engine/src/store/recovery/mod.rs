@@ -8,12 +8,12 @@
 //! 6. the records are applied (replay.rs).
 //!
 //! The store accepts requests after one checkpoint, and serves the remaining blocks from the journal. That checkpoint
-//! flushes each chunk that has an incomplete large write: it must not be judged again once its extents have new owners.
+//! flushes each chunk that has an incomplete large or direct write: it must not be judged again once its extents have new owners.
 //!
 //! Nothing here is asserted of what the disk returns: a contradiction is an error that names the file.
 
 mod deltas;
-
+mod direct;
 mod metadata;
 mod replay;
 
@@ -61,7 +61,7 @@ pub(super) struct Findings {
     /// A leak scan was not complete when the store stopped.
     pub unfinished_scan: bool,
     pub rebuilt_checksums: bool,
-    /// Chunks with a large write that is incomplete.
+    /// Chunks with a large or direct write that is incomplete.
     pub torn: Vec<ChunkId>,
     /// A block of the delta log has lost one of its copies.
     pub damaged_deltas: bool,

@@ -9,13 +9,16 @@
 //! chunk keeps its previous extent, and remembers that ([`crate::store::ChunkInfo::is_torn`]). If that extent belongs
 //! to another chunk by now, the write must have been complete once, so its data is damaged.
 //!
+//! A direct write is checked in the same way, block by block. It is also known to be complete if any later record touches
+//! the block, or if the checkpoint has adopted it (direct.rs).
+//!
 //! The references to extents after the replay are those of the checkpoint, minus the extents that the touched pages
 //! named before, plus the extents they name now. (A record may name an extent that now belongs to another chunk. Then a
 //! later record has replaced it, so its page no longer names it after the replay. Therefore extents are only counted
 //! after all records were applied.) Each chunk first gets its own copy of the touched pages that it shares, so that the
 //! counts are exact for them.
 
-use super::{Findings, READS_AT_ONCE, RecoveryOp};
+use super::{Findings, READS_AT_ONCE, RecoveryOp, direct};
 use crate::store::chunks::overlay::{Held, NewBlock};
 use crate::store::chunks::{Awaited, Chunks, blocks_of};
 use crate::store::disk::{File, Op};
@@ -27,12 +30,13 @@ use crate::store::{
 };
 use shards::Buf;
 use shards::journal::{Attempt, Position};
+use shards::mutant::{Mutant, on};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence, TailEntry};
 
-/// An extent of a large write: index of the record, and number of the extent within it.
+/// An extent of a large write, or a block of a direct one: index of the record, and its number within that.
 type Written = (usize, u32);
 
 /// A read of such an extent in flight.
@@ -88,7 +92,7 @@ impl Replay {
         for (record, ..) in &self.records {
             let pages = match &record.kind {
                 Kind::Delete => u128::MAX,
-                Kind::Write { crcs } if !crcs.contains(&BlockCrc::HOLE) => 0,
+                Kind::Write { crcs } | Kind::Direct { crcs, .. } if !crcs.contains(&BlockCrc::HOLE) => 0,
                 _ => pages_of(&record.blocks),
             };
             // A pending clone has the pages of its original.
@@ -115,7 +119,8 @@ impl Replay {
                 failed.push((record.chunk, record.blocks.clone(), record.blocks.len()));
                 return false;
             }
-            let is_write = matches!(record.kind, Kind::Write { .. } | Kind::LargeWrite { .. });
+            let is_write =
+                matches!(record.kind, Kind::Write { .. } | Kind::LargeWrite { .. } | Kind::Direct { .. });
             let of_failed = failed.iter().position(|(chunk, blocks, _)| {
                 is_write && *chunk == record.chunk && blocks.contains(&record.blocks.start)
             });
@@ -144,14 +149,14 @@ impl Replay {
         if self.in_flight > 0 {
             return Ok(false);
         }
-        self.find_unconfirmed(parts.chunks);
+        self.find_unconfirmed(parts);
         self.check_extents(parts, findings)
     }
 
     // ---- large writes ----
 
     /// Determines which extents must be checked: those of writes that may not have been acknowledged.
-    fn find_unconfirmed(&mut self, chunks: &Chunks) {
+    fn find_unconfirmed(&mut self, Parts { chunks, space, .. }: &Parts) {
         // What the checkpoint and later records say.
         let mut committed: BTreeMap<ChunkId, Sequence> = BTreeMap::new();
         for (index, (record, ..)) in self.records.iter().enumerate().rev() {
@@ -159,12 +164,18 @@ impl Replay {
             let id = if let Kind::Clone { from } = record.kind { from } else { record.chunk };
             let in_checkpoint = || chunks.get(id).map_or(Sequence(0), |c| c.info.committed);
             let committed = committed.entry(id).or_insert_with(in_checkpoint);
-            if let Kind::LargeWrite { places, .. } = &record.kind {
-                let extents = (0..places.len() as u32).map(|number| (index, number));
-                match record.version.sequence <= *committed {
-                    true => self.accepted.extend(extents),
-                    false => self.to_check.extend(extents),
+            let (count, is_complete) = match &record.kind {
+                Kind::LargeWrite { places, .. } => (places.len(), false),
+                Kind::Direct { physical, .. } => {
+                    let is_adopted = physical.iter().any(|block| direct::is_adopted(space, *block));
+                    (physical.len(), is_adopted || on(Mutant::TrustDirectWrites))
                 }
+                _ => (0, false),
+            };
+            let written = (0..count as u32).map(|number| (index, number));
+            match is_complete || record.version.sequence <= *committed {
+                true => self.accepted.extend(written),
+                false => self.to_check.extend(written),
             }
             *committed = record.version.committed.max(*committed);
         }
@@ -183,20 +194,25 @@ impl Replay {
         std::mem::take(self).apply(parts, findings).map(|()| true)
     }
 
-    /// The first block of an extent, its CRCs, and where it is in `data`.
-    fn describe(&self, (index, number): Written) -> (u32, &[BlockCrc], u32) {
-        let record = &self.records[index].0;
-        let Kind::LargeWrite { crcs, places } = &record.kind else { unreachable!("only these are listed") };
-        let crcs = &crcs[(number * EXTENT_BLOCKS) as usize..][..EXTENT_BLOCKS as usize];
-        (record.blocks.start + number * EXTENT_BLOCKS, crcs, places[number as usize])
+    /// The first block of what was written, its CRCs, and where it is.
+    fn describe(&self, (index, number): Written) -> (u32, &[BlockCrc], (File, u64)) {
+        let (record, at) = (&self.records[index].0, number as usize);
+        let (crcs, count, place) = match &record.kind {
+            Kind::LargeWrite { crcs, places } => {
+                (crcs, EXTENT_BLOCKS, (File::Data, u64::from(places[at]) * EXTENT_BYTES))
+            }
+            Kind::Direct { crcs, physical } => (crcs, 1, (File::Physical, physical[at] * BLOCK_BYTES as u64)),
+            _ => unreachable!("only these are listed"),
+        };
+        (record.blocks.start + number * count, &crcs[at * count as usize..][..count as usize], place)
     }
 
     fn read_extent(&self, parts: &mut Parts, written: Written, attempt: Attempt) {
-        let offset = u64::from(self.describe(written).2) * EXTENT_BYTES;
+        let (_, crcs, (file, offset)) = self.describe(written);
         let op = Op::Recovery(RecoveryOp::LargeWrite(Check(written, attempt)));
         match attempt {
             Attempt::Elsewhere => parts.disk.probe(parts.io, File::Data, op),
-            _ => parts.disk.read(parts.io, File::Data, offset, EXTENT_BYTES as usize, op),
+            _ => parts.disk.read(parts.io, file, offset, crcs.len() * BLOCK_BYTES, op),
         }
     }
 
@@ -216,7 +232,7 @@ impl Replay {
             (Err(source), Attempt::Elsewhere) => return Err(parts.disk.io_error(File::Data, source)),
             (Err(error), Attempt::Last) => {
                 let chunk = self.records[written.0].0.chunk;
-                tracing::error!(chunk = chunk.0, %error, "large_write_unreadable: 64 KiB are damaged here");
+                tracing::error!(chunk = chunk.0, %error, "large_write_unreadable: up to 64 KiB are damaged here");
                 findings.damaged.push((chunk, self.describe(written).0));
                 true
             }
@@ -228,12 +244,13 @@ impl Replay {
     }
 
     fn is_complete(&self, written: Written, data: &[u8]) -> bool {
-        let (first, crcs, _) = self.describe(written);
+        let (first, crcs, (file, _)) = self.describe(written);
         let (chunk, later) = (self.records[written.0].0.chunk, &self.records[written.0 + 1..]);
         // A later large write uses extents of its own, so it has changed nothing here, and it may itself be incomplete.
         let is_covered = |block: u32| {
             later.iter().any(|(r, ..)| {
-                let overwrites = !matches!(r.kind, Kind::LargeWrite { .. }) && r.blocks.contains(&block);
+                let counts = file == File::Physical || !matches!(r.kind, Kind::LargeWrite { .. });
+                let overwrites = counts && r.blocks.contains(&block);
                 r.chunk == chunk && (overwrites || r.kind == Kind::Delete)
             })
         };
@@ -251,11 +268,19 @@ impl Replay {
         }
         let before = checked_references(parts)?;
         let (mut torn, bases_before) = (Torn::new(), base_references(parts.chunks));
-        let recorded = self.accepted.iter().map(|&written| {
-            let (first, _, extent) = self.describe(written);
-            (self.records[written.0].0.chunk, first / EXTENT_BLOCKS, extent)
+        let recorded = self.accepted.iter().filter_map(|&written| {
+            let (first, _, (file, offset)) = self.describe(written);
+            let chunk = self.records[written.0].0.chunk;
+            (file == File::Data).then_some((chunk, first / EXTENT_BLOCKS, (offset / EXTENT_BYTES) as u32))
         });
         let recorded = recorded.collect();
+        let is_whole =
+            |index, count| (0..count as u32).all(|number| self.accepted.contains(&(index, number)));
+        let blocks = self.records.iter().enumerate().flat_map(|(index, (record, ..))| match &record.kind {
+            Kind::Direct { physical, .. } if is_whole(index, physical.len()) => &physical[..],
+            _ => &[],
+        });
+        let adopted = direct::claim(parts, blocks.copied())?;
         for (index, (record, payload, position)) in self.records.into_iter().enumerate() {
             if !suits_pending_clones(parts.chunks, &record) {
                 let found = format!("one for chunk {} that a pending clone rules out", record.chunk);
@@ -265,7 +290,7 @@ impl Replay {
                 add_clone(parts.chunks, findings, from, &record, position);
             }
             let is_accepted = |number| self.accepted.contains(&(index, number));
-            apply_record(parts, record, payload, position, is_accepted, &mut torn);
+            apply_record(parts, findings, (record, payload, position), is_accepted, &mut torn);
         }
         mark_torn(parts, findings, &torn, &before, &recorded);
         // No record makes an extent partial.
@@ -274,7 +299,8 @@ impl Replay {
             (bases_after.get(&base).copied().unwrap_or(0)..count)
                 .for_each(|_| _ = parts.space.bases.counts.remove(base));
         }
-        update_references(parts, findings, &before)
+        update_references(parts, findings, &before)?;
+        direct::disown(parts, adopted)
     }
 }
 
@@ -316,9 +342,8 @@ fn add_clone(
 
 fn apply_record(
     Parts { chunks, space, .. }: &mut Parts,
-    record: Record,
-    payload: Held,
-    position: Position,
+    findings: &mut Findings,
+    (record, payload, position): (Record, Held, Position),
     is_accepted: impl Fn(u32) -> bool,
     torn: &mut Torn,
 ) {
@@ -332,10 +357,19 @@ fn apply_record(
     }
     let (chunk, backlog) = chunks.change(record.chunk);
     chunk.note_version(&record.version, record.complete);
-    match record.kind {
-        Kind::Write { crcs } => {
-            for (number, (block, crc)) in record.blocks.clone().zip(crcs).enumerate() {
-                let newer = NewBlock { held: payload.block(number), crc, position, needs_extent: true };
+    let is_torn =
+        matches!(record.kind, Kind::Direct { .. }) && !(0..record.blocks.len() as u32).all(&is_accepted);
+    let held = |number: usize| match &record.kind {
+        Kind::Direct { physical, .. } => {
+            Held::Direct { block: physical[number], named_before: Position(position.0 + 1) }
+        }
+        _ => payload.block(number),
+    };
+    match &record.kind {
+        Kind::Direct { .. } if is_torn => {}
+        Kind::Write { crcs } | Kind::Direct { crcs, .. } => {
+            for (number, (block, &crc)) in record.blocks.clone().zip(crcs).enumerate() {
+                let newer = NewBlock { held: held(number), crc, position, needs_extent: true };
                 chunk.put_overlay(block, newer, backlog);
                 // A checkpoint may have put it into the map page, so that a later discard found the extent empty.
                 let nth = block / EXTENT_BLOCKS;
@@ -345,7 +379,7 @@ fn apply_record(
             }
         }
         Kind::LargeWrite { crcs, places } => {
-            for (number, (crcs, extent)) in (0..).zip(crcs.chunks(EXTENT_BLOCKS as usize).zip(places)) {
+            for (number, (crcs, &extent)) in (0..).zip(crcs.chunks(EXTENT_BLOCKS as usize).zip(places)) {
                 let nth = record.blocks.start / EXTENT_BLOCKS + number;
                 if is_accepted(number) {
                     chunk.replace_extent(nth, Place::whole(extent), crcs, backlog);
@@ -363,6 +397,10 @@ fn apply_record(
         chunk.written_before = Position(position.0 + 1);
         chunk.add_to_tail(record.version.sequence, &record.blocks);
     }
+    if is_torn {
+        chunks.note_torn(record.chunk, TailEntry::new(record.version.sequence, &record.blocks));
+        findings.torn.push(record.chunk);
+    }
 }
 
 /// Notes which chunks have incomplete large writes. Marks the blocks of one as lost if their previous extent belongs to
@@ -378,7 +416,7 @@ fn mark_torn(
     if torn.is_empty() {
         return;
     }
-    findings.torn = torn.keys().map(|(id, _)| *id).collect();
+    findings.torn.extend(torn.keys().map(|(id, _)| *id));
     let may_leak = findings.needs_leak_scan();
     let references = references(parts.chunks);
     for (&(id, nth), &(sequence, generation)) in torn {
@@ -392,7 +430,8 @@ fn mark_torn(
             let shares = u32::from(parts.space.shares.of(*extent));
             // An extent that a record names can be shared only by later owners.
             let has_later_owners = shares > 0 && recorded.contains(&(id, nth, *extent));
-            references[extent] > 1 + shares || has_later_owners || is_of_unread_page(extent)
+            let is_host = parts.space.extents.blocks.is_host(*extent);
+            references[extent] > 1 + shares || has_later_owners || is_host || is_of_unread_page(extent)
         };
         if let Some(extent) = chunk.place(nth).and_then(|place| place.extents().find(is_reused)) {
             let block = nth * EXTENT_BLOCKS;

@@ -24,6 +24,8 @@ pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 const OWED_BYTES: u64 = 32 << 20;
 /// How often to check the free space of the file system.
 pub const CHECK_DISK_EVERY: Duration = Duration::from_millis(100);
+/// Direct writes leave this part of the capacity in whole extents, for large writes.
+const WHOLE_SHARE: u64 = 32;
 
 /// The space that a write needs, as far as is known without reading map pages.
 pub struct Needs {
@@ -31,6 +33,10 @@ pub struct Needs {
     pub is_new: bool,
     /// Its whole extents go through the journal too, like its small blocks.
     pub is_all_small: bool,
+    /// Its small blocks go straight to free blocks (direct/).
+    pub is_direct: bool,
+    /// So many of its whole extents go that way too, for lack of free ones.
+    pub diverted_extents: u32,
     whole_extents: u64,
     /// Extents that its small blocks may need when they are written back.
     pub small_extents: u64,
@@ -39,11 +45,30 @@ pub struct Needs {
 }
 
 impl Needs {
+    #[inline(always)]
+    fn none(is_all_small: bool) -> Needs {
+        Needs {
+            is_new: false,
+            is_all_small,
+            is_direct: false,
+            diverted_extents: 0,
+            whole_extents: 0,
+            small_extents: 0,
+            bytes: 0,
+        }
+    }
+
+    /// Whether all of it would go through the journal, although it need not.
+    #[inline]
+    pub fn is_small(&self) -> bool {
+        self.whole_extents == 0 && !self.is_all_small
+    }
+
     /// Of a write to a pending clone. That has no map pages that could name new extents, and all its extents will be shared.
     pub fn of_pending(blocks: &Range<u32>) -> Needs {
         let touched = blocks.end.div_ceil(EXTENT_BLOCKS) - blocks.start / EXTENT_BLOCKS;
         let (small_extents, bytes) = (blocks.len() as u64, u64::from(touched) * EXTENT_BYTES);
-        Needs { is_new: true, is_all_small: true, whole_extents: 0, small_extents, bytes }
+        Needs { is_new: true, small_extents, bytes, ..Needs::none(true) }
     }
 
     #[inline]
@@ -58,7 +83,7 @@ impl Needs {
 
     #[inline(always)]
     fn count(chunk: &Chunk, blocks: &Range<u32>, space: &Space, is_all_small: bool) -> Needs {
-        let mut needs = Needs { is_new: false, is_all_small, whole_extents: 0, small_extents: 0, bytes: 0 };
+        let mut needs = Needs::none(is_all_small);
         for nth in blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS) {
             let all = blocks_of(nth);
             let written = all.start.max(blocks.start)..all.end.min(blocks.end);
@@ -173,7 +198,9 @@ impl Admission {
             let part = account.free_extents(named) / account.shards();
             free = free.min(part.saturating_sub(reserve + used - named));
         }
-        let on_disk = self.disk_free_bytes.saturating_sub(DISK_RESERVE_BYTES);
+        let in_file = space.free_blocks() * BLOCK_BYTES as u64;
+        let on_disk =
+            self.disk_free_bytes.checked_sub(DISK_RESERVE_BYTES + 1).map_or(0, |free| free + 1 + in_file);
         (total * EXTENT_BYTES, (free * EXTENT_BYTES).min(on_disk))
     }
 
@@ -205,6 +232,47 @@ impl Admission {
     /// Whether the file system has the part of the reserve that serves overwrites.
     pub fn has_room_for_overwrites(&self) -> bool {
         self.disk_free_bytes > DISK_RESERVE_BYTES - OWED_BYTES
+    }
+
+    /// Whether so many whole extents may become free blocks.
+    pub fn may_split(&self, extents: u64, space: &Space, chunks: &Chunks) -> bool {
+        let share = self.account.as_ref().map_or(space.extents.total().into(), Account::share_extents);
+        let whole = u64::from(space.extents.free_whole()) - space.extents.stock.len() as u64;
+        whole.min(self.room_to_grow(space, chunks)) >= extents + share / WHOLE_SHARE
+            && self.has_plenty(extents, space, chunks)
+    }
+
+    /// Whether new data should go to free blocks, which have their space in the file system already.
+    pub fn must_not_grow(&self, space: &Space, chunks: &Chunks) -> bool {
+        self.room_to_grow(space, chunks) == 0
+    }
+
+    /// The extents that `data` may gain within the file system, and within this shard's part of the free capacity.
+    fn room_to_grow(&self, space: &Space, chunks: &Chunks) -> u64 {
+        let on_disk = self.disk_free_bytes.saturating_sub(2 * ample_bytes(space, chunks)) / EXTENT_BYTES;
+        let of_budget = |account: &Account| {
+            let held = space.free_blocks() / u64::from(EXTENT_BLOCKS) + unsettled_extents(space, chunks);
+            (account.free_extents(named_extents(space)) / account.shards()).saturating_sub(held)
+        };
+        self.account.as_ref().map_or(on_disk, |account| on_disk.min(of_budget(account)))
+    }
+
+    /// Sends those whole extents of a write to free blocks that get no free extent.
+    #[inline]
+    pub fn divert(&self, needs: &mut Needs, blocks: &Range<u32>, space: &Space, chunks: &Chunks) {
+        if needs.whole_extents == 0 || space.extents.blocks.count() == 0 {
+            return;
+        }
+        let takes_none =
+            space.extents.blocks.count() >= blocks.len() as u64 && self.must_not_grow(space, chunks);
+        let free = if takes_none { 0 } else { space.extents.free_whole().into() };
+        let diverted = needs.whole_extents.saturating_sub(free);
+        if diverted > 0 {
+            (needs.is_direct, needs.diverted_extents) = (true, diverted as u32);
+            // Its blocks take their space now, and their extents may need it once more until the checkpoint has ended.
+            needs.whole_extents = (blocks.len() as u64).div_ceil(EXTENT_BLOCKS.into());
+            needs.small_extents += diverted;
+        }
     }
 
     /// Free extents, minus those that small writes may need when they are written back.

@@ -12,10 +12,14 @@
 //! Two more are for `punch.rs`: *rested* extents stayed free since the last check, *holes* occupy no space in the
 //! file.
 //!
+//! The hosts of free blocks (blocks.rs) and the stock of direct writes are taken too, but their space counts as free.
+//!
 //! Nothing writes to a bitmap beyond the frontier, so capacity that was never used takes no resident memory.
 
-use crate::store::EXTENT_BYTES;
+use super::blocks::FreeBlocks;
 use crate::store::pages::{EXTENTS_PER_PAGE, PageKind, PageSet, WordTable, Written};
+use crate::store::{EXTENT_BLOCKS, EXTENT_BYTES};
+use std::collections::VecDeque;
 
 pub struct Extents {
     taken: Vec<u64>,
@@ -40,6 +44,11 @@ pub struct Extents {
     released: bool,
     /// Extents without a reference that occupy no space in the file, as far as is known.
     holes: Vec<u64>,
+    pub blocks: FreeBlocks,
+    pub stock: VecDeque<u32>,
+    /// For retired.rs: the remapped extents that were released, which are still taken, and whether another was.
+    pub(super) retiring: Vec<u32>,
+    pub(super) has_released: bool,
 }
 
 const WORDS_PER_PAGE: usize = EXTENTS_PER_PAGE as usize / 64;
@@ -68,6 +77,11 @@ impl Extents {
             under_punch: 0,
             released: true,
             holes: vec![0; words],
+            blocks: FreeBlocks::default(),
+            stock: VecDeque::new(),
+            retiring: Vec::new(),
+            // The journal may name any extent.
+            has_released: true,
         }
     }
 
@@ -91,8 +105,15 @@ impl Extents {
         self.total
     }
 
+    /// The extents that a checkpoint can take, whole or as free blocks.
+    #[inline]
     pub fn free(&self) -> u32 {
-        self.free
+        self.free_whole() + (self.blocks.count() / u64::from(EXTENT_BLOCKS)) as u32
+    }
+
+    #[inline]
+    pub fn free_whole(&self) -> u32 {
+        self.free + self.stock.len() as u32
     }
 
     /// Extents that no map page names: free ones, and those being written or freed.
@@ -102,7 +123,7 @@ impl Extents {
 
     /// Extents that contain data or are about to.
     pub fn in_use(&self) -> u32 {
-        self.total - self.free - self.under_punch
+        self.total - self.free() - self.under_punch
     }
 
     /// Loads a page from disk. Extents beyond the capacity must not be referenced.
@@ -143,8 +164,12 @@ impl Extents {
         self.frontier
     }
 
-    /// Takes a free extent.
+    /// Takes a whole free extent.
     pub fn take(&mut self) -> Option<u32> {
+        self.take_unstocked().or_else(|| self.stock.pop_front())
+    }
+
+    pub fn take_unstocked(&mut self) -> Option<u32> {
         let cursor = self.single_cursor;
         let again = self.free_below_frontier() > 0;
         let first = again
@@ -229,7 +254,7 @@ impl Extents {
         assert!(self.is_taken(extent), "a free extent {extent} is named by a map");
         self.named += u32::from(!self.is_referenced(extent));
         self.referenced[extent as usize / 64] |= 1 << (extent % 64);
-        clear_bit(&mut self.holes, extent);
+        self.note_written(extent);
         self.clear(extent);
         self.touch(extent);
     }
@@ -247,6 +272,15 @@ impl Extents {
     }
 
     pub fn release(&mut self, extent: u32) {
+        if self.blocks.is_remapped(extent) {
+            return self.retiring.push(extent);
+        }
+        self.has_released = true;
+        self.put_back(extent);
+    }
+
+    /// Like [`Extents::release`], for an extent that was not taken for a map page.
+    pub fn put_back(&mut self, extent: u32) {
         assert!(self.is_taken(extent), "extent {extent} freed twice");
         assert!(!self.is_referenced(extent), "extent {extent} freed while a map names it");
         self.taken[extent as usize / 64] &= !(1 << (extent % 64));
@@ -254,6 +288,10 @@ impl Extents {
         clear_bit(&mut self.holes, extent);
         self.free += 1;
         self.released = true;
+    }
+
+    pub fn note_written(&mut self, extent: u32) {
+        clear_bit(&mut self.holes, extent);
     }
 
     /// Whether the extent occupies no space in the file, so that writing to it needs space in the file system.
@@ -307,7 +345,7 @@ impl Extents {
     pub fn punched(&mut self, first: u32, count: u32, ok: bool) {
         self.under_punch -= count;
         for extent in first..first + count {
-            self.release(extent);
+            self.put_back(extent);
             if ok {
                 self.holes[extent as usize / 64] |= 1 << (extent % 64);
             }
@@ -316,12 +354,19 @@ impl Extents {
 
     /// During a start: the journal names an extent that is free in the bitmap. False if it is taken or out of range.
     pub fn claim(&mut self, extent: u32) -> bool {
-        if extent >= self.total || self.is_taken(extent) {
-            return false;
+        let is_free = self.take_exactly(extent);
+        if is_free {
+            self.refer(extent);
         }
-        self.mark(extent, 1);
-        self.refer(extent);
-        true
+        is_free
+    }
+
+    pub(super) fn take_exactly(&mut self, extent: u32) -> bool {
+        let is_free = extent < self.total && !self.is_taken(extent);
+        if is_free {
+            self.mark(extent, 1);
+        }
+        is_free
     }
 
     /// Starts a leak scan: marks every referenced extent as a suspect that may have no owner.

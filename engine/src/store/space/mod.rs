@@ -8,16 +8,22 @@
 //! | pinned | the running checkpoint writes to it or copies from it | that checkpoint is committed |
 //! | vacated | a checkpoint has moved or replaced its blocks, and earlier reads may still be on their way to it | a checkpoint is committed after these reads |
 //! | leaked | a leak scan has found it, and no record of the journal tells that | a checkpoint that began later is committed |
+//! | retired | it has displaced blocks, and the committed remap table says so (retired.rs) | the journal is trimmed beyond the moment of its release |
 
 pub mod admission;
 mod bases;
+mod blocks;
 mod extents;
+mod hosts;
 pub mod leak_scan;
 pub mod punch;
+mod retired;
 mod shares;
 
 use bases::Bases;
 pub use extents::Extents;
+pub use hosts::GOOD_REGION_BLOCKS;
+use retired::Retirement;
 use shares::Shares;
 
 use super::StoreError;
@@ -51,6 +57,9 @@ pub struct Space {
     vacated: BTreeMap<u32, Vacated>,
     /// With the last checkpoint that had begun when they were found.
     leaked: Vec<(CheckpointId, u32)>,
+    retirement: Retirement,
+    /// The running checkpoint uses free blocks before whole extents, which may need space in the file system.
+    pub must_not_grow: bool,
 }
 
 impl Space {
@@ -63,6 +72,8 @@ impl Space {
             free_after_checkpoint: Vec::new(),
             vacated: BTreeMap::new(),
             leaked: Vec::new(),
+            retirement: Retirement::default(),
+            must_not_grow: false,
         }
     }
 
@@ -105,7 +116,7 @@ impl Space {
 
     /// Whether a further checkpoint would free something.
     pub fn waits_for_checkpoint(&self) -> bool {
-        self.has_vacated() || self.has_leaks()
+        self.has_vacated() || self.has_leaks() || self.has_retired()
     }
 
     pub fn has_leaks(&self) -> bool {

@@ -56,6 +56,9 @@ struct Counts {
     refused: u64,
     deletes: u64,
     room_faults: u64,
+    direct_blocks: u64,
+    /// Cuts after which the journal had a torn write.
+    torn: u64,
 }
 
 impl Counts {
@@ -67,6 +70,8 @@ impl Counts {
             refused: self.refused + other.refused,
             deletes: self.deletes + other.deletes,
             room_faults: self.room_faults + other.room_faults,
+            direct_blocks: self.direct_blocks + other.direct_blocks,
+            torn: self.torn + other.torn,
         }
     }
 }
@@ -109,6 +114,16 @@ fn crash_cuts_in_checkpoints_that_leave_most_records_keep_every_acknowledged_blo
     on_all_cores(runs(), |seed| {
         writeback::with_budget(2 + seed % 7, || Work { is_dense: seed % 2 == 1, ..Work::new(seed + 1) }.run())
     });
+}
+
+#[test]
+fn crash_cuts_among_direct_writes_keep_every_acknowledged_block() {
+    let counts = on_all_cores(runs(), |seed| {
+        let work = || Work { is_dense: seed % 4 == 3, ..Work::on_flash(seed + 1) }.run();
+        if seed % 2 == 0 { work() } else { writeback::with_budget(2 + seed % 7, work) }
+    });
+    let all = counts.into_iter().fold(Counts::default(), Counts::plus);
+    assert!(all.direct_blocks > 100 * runs() && all.torn > 10 * runs(), "{all:?}");
 }
 
 fn runs() -> u64 {
@@ -163,6 +178,16 @@ impl Work {
         }
     }
 
+    /// Its small writes come in bursts, and large reads ask for sorting.
+    fn on_flash(seed: u64) -> Work {
+        let mut b = Bench::open(
+            TestIo::new(seed),
+            &StoreConfig { is_flash: Some(true), map_cache_bytes: 16 * MAP_PAGE_MEMORY, ..tight() },
+        );
+        b.allow_direct_writes();
+        Work { b, ..Work::new(seed) }
+    }
+
     fn run(mut self) -> Counts {
         self.work();
         self.b.io.disk().clear_faults();
@@ -173,6 +198,7 @@ impl Work {
         assert!(self.under_way.is_empty(), "seed {}: operations never ended", self.seed);
         self.b.apply();
         self.b.check_extents(self.seed);
+        self.counts.direct_blocks = self.b.store.direct_stat().written_blocks;
         let (end, ring) = (self.b.store.disk.journal.end().0, self.b.store.disk.journal.total_bytes());
         let checkpoints = self.b.store.writeback.committed().0;
         println!(
@@ -209,6 +235,8 @@ impl Work {
                 return;
             }
             match self.random.below(24) {
+                0..3 if self.b.ends_events => self.start_burst(),
+                23 if self.b.ends_events => self.ask_for_sorting(),
                 0..15 if self.is_dense => self.start_on_halves(),
                 21 | 22 if self.is_dense => {
                     self.b.pass(CHECKPOINT_AFTER * 2);
@@ -247,6 +275,32 @@ impl Work {
             values[self.random.below(count) as usize..].fill(0);
         }
         self.write(chunk, first, values);
+    }
+
+    fn start_burst(&mut self) {
+        self.b.is_iteration_open = true;
+        for _ in 0..8 {
+            let (chunk, first) = match self.is_dense {
+                true => (self.random.below(2), self.random.below(u64::from(6 * HALF_EXTENT)) as u32),
+                false => self.spot(),
+            };
+            let values = (0..1 + self.random.below(2)).map(|_| self.random.below(250) as u8).collect();
+            self.write(chunk, first, values);
+        }
+        self.b.is_iteration_open = false;
+        self.b.gather();
+    }
+
+    fn ask_for_sorting(&mut self) {
+        let id = ChunkId(self.random.below(CHUNKS));
+        let Store { disk, chunks, space, pages, defrag, .. } = &mut self.b.store;
+        if chunks.get(id).is_some() {
+            defrag.note_large_read(
+                &mut Parts { io: &mut self.b.io, disk, chunks, space, pages },
+                id,
+                &(0..3 * PAGE_BLOCKS),
+            );
+        }
     }
 
     /// A write, a discard, or both side by side.
@@ -440,6 +494,8 @@ impl Work {
         let at = self.random.below(12);
         let (mut recovered, again) =
             recover(disk, seed, |n| self.all_second_cuts || n == at || n == AT_THE_END);
+        self.counts.torn +=
+            u64::from((0..CHUNKS).any(|id| !recovered.store.holdings(ChunkId(id)).torn.is_empty()));
         self.check(&mut recovered, "a cut");
         for (n, disk) in again.into_iter().enumerate() {
             self.counts.second_cuts += 1;

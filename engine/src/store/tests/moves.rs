@@ -18,13 +18,13 @@ impl Bench {
         }
     }
 
-    fn snapshot(&mut self, from: u64, to: u64) {
+    pub(super) fn snapshot(&mut self, from: u64, to: u64) {
         let ticket = self.clone_chunk(from, to);
         self.ok(ticket);
         self.apply();
     }
 
-    fn delete(&mut self, chunk: u64) {
+    pub(super) fn delete(&mut self, chunk: u64) {
         self.store.delete(&mut self.io, Ticket(0), ChunkId(chunk));
         self.ok(0);
     }
@@ -34,7 +34,7 @@ impl Bench {
     }
 
     /// The requests for reading the first map page of a chunk.
-    fn requests_to_read(&mut self, chunk: u64) -> usize {
+    pub(super) fn requests_to_read(&mut self, chunk: u64) -> usize {
         self.read(chunk, 0, 1).unwrap();
         let (ticket, reads) = self.begin_read(chunk, 0, PAGE_BLOCKS);
         self.result_of(ticket).unwrap();

@@ -5,6 +5,7 @@ use super::metadata::Encoder;
 use super::pace::Pace;
 use super::plan::{self, Plan, Planner, Reserved};
 use super::slice::Slice;
+use super::sort::Homing;
 use super::{CheckpointOp, FileWrite, Options, Progress, Scope};
 use crate::handle::ChunkHandle;
 use crate::store::chunks::overlay::max_blocks_in_memory;
@@ -32,6 +33,8 @@ const URGENT_IN_FLIGHT: u32 = 64;
 pub enum Step {
     /// Reads the map pages of the waiting blocks.
     Load(VecDeque<PageId>),
+    /// Returns these displaced blocks to their homes.
+    Sort(std::vec::IntoIter<Homing>),
     /// Finds the places in `data` for the blocks of these chunks.
     Plan(std::vec::IntoIter<ChunkHandle>, Planner),
     /// Gives these new extents their space in the file system.
@@ -104,7 +107,11 @@ impl Checkpoint {
                 return Ok(());
             }
             self.step = match std::mem::replace(&mut self.step, Step::Commit) {
-                Step::Load(_) => Step::Plan(dirty_chunks(parts), Planner::new(parts.chunks)),
+                Step::Load(_) => {
+                    self.wrote_data |= !self.options.homings.is_empty();
+                    Step::Sort(std::mem::take(&mut self.options.homings).into_iter())
+                }
+                Step::Sort(_) => Step::Plan(dirty_chunks(parts), Planner::new(parts.chunks)),
                 Step::Plan(chunks, planner) => self.plan(parts, slice, chunks, planner)?,
                 Step::Preallocate(_, plan) => Step::Data(plan, Gatherer::default()),
                 Step::Data(plan, _) => {
@@ -157,6 +164,7 @@ impl Checkpoint {
                 let next = std::iter::from_fn(|| pages.pop_front()).find(is_missing);
                 next.map(|(id, number)| parts.read_page(id, number, Waiter::Checkpoint)).is_some()
             }
+            Step::Sort(homings) => homings.any(|homing| homing.start(parts)),
             Step::Preallocate(runs, _) => runs.pop_front().is_some_and(|extents| {
                 let bytes = u64::from(extents.start) * EXTENT_BYTES..u64::from(extents.end) * EXTENT_BYTES;
                 parts.disk.preallocate(parts.io, File::Data, bytes, Op::Checkpoint(CheckpointOp::Preallocate))
@@ -236,7 +244,7 @@ impl Checkpoint {
         planner.add_job(parts, &self.options.job, &self.scope);
         let plan = planner.finish(parts.space);
         if !self.pending.is_empty() {
-            self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending, &self.scope)?);
+            self.reserved = Some(plan::reserve(parts, &self.pending, &self.scope)?);
         }
         // The extents that pending clones share with their originals need no pin: no request can free them.
         let mut pinned = plan.extents();

@@ -83,6 +83,9 @@ impl Gatherer {
                     continue;
                 }
                 Source::Overlay(Held::Journal(offset)) => (File::Journal, offset),
+                Source::Overlay(Held::Direct { .. }) => {
+                    unreachable!("a direct block is adopted, not written")
+                }
                 Source::Copied(offset) | Source::Filled(offset) => (File::Data, offset),
             };
             write.buffers.push(Buf::empty());

@@ -72,6 +72,7 @@ impl Encoder {
         self.save_table(&mut space.bases.counts, &mut chunks.deltas);
         self.save_table(&mut chunks.pool.links, &mut chunks.deltas);
         self.save_table(&mut chunks.pool.pairs, &mut chunks.deltas);
+        self.save_table(&mut disk.remap, &mut chunks.deltas);
         scope.flushed.iter().for_each(|id| chunks.deltas.log_flushed(*id, scope.applied_before));
         let blocks = chunks.deltas.seal(&disk.config, checkpoint, scope.cut);
         for run in blocks.chunk_by(|_, (next, _)| next.number % GROUP_BLOCKS != 0) {
@@ -93,6 +94,7 @@ impl Encoder {
                 ^ space.bases.counts.pages.sum
                 ^ chunks.pool.links.pages.sum
                 ^ chunks.pool.pairs.pages.sum
+                ^ disk.remap.pages.sum
                 ^ chunks.deltas.sum(),
             highest_deleted: chunks.highest_deleted,
         }

@@ -15,6 +15,7 @@ mod pace;
 mod plan;
 mod scope;
 mod slice;
+pub(super) mod sort;
 
 use super::chunks::Chunks;
 use super::clone::{Cloning, Work};
@@ -39,6 +40,7 @@ pub(super) use scope::Scope;
 use shards::journal::Position;
 use shards::mutant::{Mutant, on};
 use shards::{BLOCK_BYTES, Buf, Durability, Io, Timestamp};
+use sort::Homing;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
@@ -60,6 +62,7 @@ pub(super) enum CheckpointOp {
     /// Of these pairs of `maps`.
     PreallocatePairs(Range<u32>),
     Gather(Gather),
+    Sort(Homing),
     Write(FileWrite),
     Sync(File),
     Witness,
@@ -77,6 +80,7 @@ pub(super) struct Options {
     /// The file system can spare the space of whole extents.
     pub preallocates: bool,
     pub job: Job,
+    pub homings: Vec<Homing>,
 }
 
 /// What the store must do after an operation of a checkpoint.
@@ -131,6 +135,11 @@ impl Writeback {
 
     pub fn last(&self) -> CheckpointId {
         self.last
+    }
+
+    /// The cut of the committed checkpoint.
+    pub fn trimmed(&self) -> Position {
+        self.trimmed
     }
 
     pub fn is_running(&self) -> bool {
@@ -395,6 +404,9 @@ impl Writeback {
                     self.advance(parts, is_urgent)?;
                 }
                 return Ok(progress);
+            }
+            (CheckpointOp::Sort(homing), result) => {
+                checkpoint.in_flight -= u32::from(!homing.on_disk(parts, result)?)
             }
             // The writes find their space as they would without it.
             (CheckpointOp::Preallocate, _) => {

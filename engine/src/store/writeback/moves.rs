@@ -227,7 +227,7 @@ pub fn leave_base(parts: &mut Parts, (id, nth): ExtentId, written: u16) -> Resul
 /// Takes so many contiguous extents, or none.
 fn take_whole_run(chunks: &Chunks, space: &mut Space, wanted: u32) -> Option<u32> {
     // Writes were admitted while the job's pages were loaded, and their extents are promised.
-    if u64::from(space.extents.free()) < chunks.backlog.extents as u64 + Room::EXTENTS {
+    if u64::from(space.extents.free_whole()) < chunks.backlog.extents as u64 + Room::EXTENTS {
         return None;
     }
     let (first, count) = space.extents.take_run(wanted)?;

@@ -1,4 +1,5 @@
-//! What a checkpoint writes to `data`: the blocks of its scope, sorted by their offsets there.
+//! What a checkpoint writes to `data`: the blocks of its scope, sorted by their offsets there. The blocks of direct
+//! writes are there already, and it *adopts* them: the remap table gets their physical blocks.
 //!
 //! Invariant: data of acknowledged writes is overwritten in place only while the journal holds the new data.
 
@@ -10,6 +11,7 @@ use crate::store::chunks::overlay::Held;
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::defrag::Job;
 use crate::store::pages::Place;
+use crate::store::remap::Remap;
 use crate::store::space::Space;
 use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits,
@@ -73,8 +75,7 @@ pub type Reserved = BTreeMap<(ChunkId, u32), u32>;
 /// Takes the extents for the due blocks of pending clones, whose plan comes later. By then an extent may be free because
 /// of a record that the checkpoint does not trim.
 pub fn reserve(
-    chunks: &Chunks,
-    space: &mut Space,
+    Parts { chunks, space, disk, .. }: &mut Parts,
     clones: &[ChunkId],
     scope: &Scope,
 ) -> Result<Reserved, StoreError> {
@@ -82,7 +83,7 @@ pub fn reserve(
     for &id in clones {
         for (block, _) in chunks[id].overlay.due(scope.due_before(id)) {
             if let Entry::Vacant(entry) = reserved.entry((id, block / EXTENT_BLOCKS)) {
-                entry.insert(take(space)?);
+                entry.insert(take(space, &mut disk.remap)?);
             }
         }
     }
@@ -110,7 +111,7 @@ pub struct Plan {
     /// Sorted by their offsets. The first `started` of them were started or skipped.
     targets: Vec<Target>,
     started: usize,
-    /// Those of `blocks`, then those of `moves`. `None` once started or skipped.
+    /// Those of `blocks`, then those of `moves`. `None` once started or skipped, and for a direct block.
     sources: Vec<Option<Source>>,
     /// Those of a chunk are together, and in order. The first `applied` of them have taken effect.
     blocks: Vec<Block>,
@@ -138,7 +139,7 @@ impl Planner {
     /// are behind the cut.
     pub fn add_chunk(
         &mut self,
-        Parts { chunks, space, .. }: &mut Parts,
+        Parts { chunks, space, disk, .. }: &mut Parts,
         handle: ChunkHandle,
         scope: &Scope,
         reserved: Option<&Reserved>,
@@ -167,15 +168,18 @@ impl Planner {
                 let extent = match (last, current) {
                     (Some((of, extent)), _) if of == nth => extent,
                     (_, Some(from)) if space.is_shared(from.extent) && !on(Mutant::KeepSharedUnits) => {
-                        let to = own.map_or_else(|| take(space), Ok)?;
+                        let to = own.map_or_else(|| take(space, &mut disk.remap), Ok)?;
                         copies.push((nth, from, to));
                         to
                     }
                     (_, Some(place)) => place.extent,
-                    (_, None) => plan.allocate(chunk, space, nth, own)?,
+                    (_, None) => plan.allocate(chunk, space, &mut disk.remap, nth, own)?,
                 };
                 last = Some((nth, extent));
-                plan.add_target(offset_in_data(extent, number), Source::Overlay(newer.held.clone()));
+                match &newer.held {
+                    Held::Direct { .. } => plan.sources.push_in_place(None),
+                    held => plan.add_target(offset_in_data(extent, number), Source::Overlay(held.clone())),
+                }
                 let is_in_place = current.is_some_and(|place| place.extent == extent);
                 plan.blocks.push(Block { chunk: handle, number, generation: newer.generation, is_in_place });
                 Ok(())
@@ -214,11 +218,12 @@ impl Plan {
         &mut self,
         chunk: &mut Chunk,
         space: &mut Space,
+        remap: &mut Remap,
         nth: u32,
         own: Option<u32>,
     ) -> Result<u32, StoreError> {
-        let extent =
-            own.or_else(|| space.extents.take_at(chunk.goal(nth, 1), 1)).map_or_else(|| take(space), Ok)?;
+        let goal = chunk.goal(nth, 1).filter(|_| !space.must_not_grow);
+        let extent = own.or_else(|| space.extents.take_at(goal, 1)).map_or_else(|| take(space, remap), Ok)?;
         // The first extent of a chunk is often all of a small file.
         self.sparse.extend((nth > 0 && space.extents.is_hole(extent)).then_some(extent));
         space.extents.refer(extent);
@@ -347,6 +352,11 @@ impl Plan {
                     let earlier = partial.pop_if(|(last, _)| *last == nth).map_or(0, |(_, blocks)| blocks);
                     partial.push((nth, earlier | 1 << (number % EXTENT_BLOCKS)));
                 }
+                // The former block of the address is retired in place of the adopted one.
+                if let Held::Direct { block, .. } = &mut waiting.held {
+                    let address = offset_in_data(extent, number) / BLOCK_BYTES as u64;
+                    *block = parts.space.displace(&mut parts.disk.remap, address, *block);
+                }
                 page.set_crc(number % PAGE_BLOCKS, waiting.crc);
                 chunk.dirty |= 1 << (number / PAGE_BLOCKS);
                 if let Some(cache) = &mut parts.disk.cache {
@@ -365,6 +375,6 @@ impl Plan {
 }
 
 /// Admission has promised the extent, unless a lost map page has made more of them necessary.
-fn take(space: &mut Space) -> Result<u32, StoreError> {
-    space.extents.take().ok_or(StoreError::NoSpace)
+fn take(space: &mut Space, remap: &mut Remap) -> Result<u32, StoreError> {
+    space.take_extent(remap).ok_or(StoreError::NoSpace)
 }

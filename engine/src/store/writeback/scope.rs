@@ -132,7 +132,7 @@ fn add_costs(chunk: &Chunk, chunks: &Chunks, costs: &mut Vec<(Position, u64)>) {
         }
         let continues = previous.is_some_and(|previous| previous + 1 == number)
             && (!begins(EXTENT_BLOCKS) || follows_on_disk(chunk, number / EXTENT_BLOCKS));
-        costs[extent].1 += if continues { 1 } else { REQUEST };
+        costs[extent].1 += if continues || block.held.is_direct() { 1 } else { REQUEST };
         for at in [page, extent] {
             costs[at].0 = costs[at].0.min(block.position);
         }

@@ -61,8 +61,8 @@ pub enum Record {
 }
 
 /// The files whose words are logged, by their numbers in a record.
-const TABLES: [PageKind; 5] =
-    [PageKind::Units, PageKind::Shares, PageKind::Bases, PageKind::Links, PageKind::Pairs];
+const TABLES: [PageKind; 6] =
+    [PageKind::Units, PageKind::Shares, PageKind::Bases, PageKind::Links, PageKind::Pairs, PageKind::Remap];
 /// No table has so many pages.
 const MAX_TABLE_PAGES: u32 = 1 << 24;
 

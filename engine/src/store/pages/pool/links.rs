@@ -4,11 +4,11 @@
 //! Invariant: the chunks that link to the same pair form one ring. Only the pairs are stored; a start builds the rings.
 
 use super::Pair;
-use super::sparse::{GROUP, Sparse};
 use crate::store::MAX_PAGES;
 use crate::store::pages::{
     BODY_WORDS, PAIRS_AT_ONCE, PageKind, PageSet, WordTable, map_number, slot_and_page,
 };
+use crate::store::sparse::{GROUP, Sparse};
 
 /// A page of the file has the same 32 map pages of so many slots.
 const SLOTS_PER_PAGE: u32 = (BODY_WORDS / GROUP) as u32;

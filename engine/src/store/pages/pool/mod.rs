@@ -15,7 +15,6 @@
 pub mod links;
 pub mod pairs;
 mod places;
-mod sparse;
 
 use super::checksums::PageCrc;
 use super::{CheckpointId, ExtentCounts, map_number};

@@ -1,9 +1,9 @@
 //! The file `pairs`: for each pair of `maps` that a chunk links to, where the contents of its page are.
 
-use super::sparse::Sparse;
 use super::{Block, Pair};
 use crate::store::pages::checksums::PageCrc;
 use crate::store::pages::{BODY_WORDS, ExtentCounts, PageKind, PageSet, WordTable};
+use crate::store::sparse::Sparse;
 
 const ENTRY_WORDS: usize = 4;
 const PER_PAGE: u32 = (BODY_WORDS / ENTRY_WORDS) as u32;

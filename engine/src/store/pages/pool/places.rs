@@ -3,8 +3,8 @@
 //! Invariant: a block is not written, and its pair is not given out, while a page names it in memory or in the committed
 //! checkpoint. So a use ends only when the checkpoint that lacks it is committed.
 
-use super::sparse::Sparse;
 use super::{Block, Pair};
+use crate::store::sparse::Sparse;
 use shards::mutant::{Mutant, on};
 use std::ops::Range;
 

@@ -1,0 +1,184 @@
+//! Which physical blocks (remap.rs) are free within taken extents, and where they lie closest together.
+//!
+//! Such a block is in the home of an extent whose block there is displaced, or in a *host*: an extent that is taken only
+//! because blocks of others are in its home. Nothing of this is stored, since it follows from the remap table.
+//!
+//! Invariant: each other taken extent has 16 physical blocks. So with 16 free blocks there is a host.
+
+use crate::store::EXTENT_BLOCKS;
+use crate::store::remap::{extent_of, home_of};
+use crate::store::sparse::Sparse;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Blocks are given out a *region* at a time.
+const REGION_EXTENTS: u32 = 16;
+pub const REGION_BLOCKS: u32 = REGION_EXTENTS * EXTENT_BLOCKS;
+/// Regions are sorted by their free blocks in steps of so many, so that most changes leave the order alone.
+const CLASS_BLOCKS: u16 = 8;
+
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Region {
+    count: u16,
+    /// A bit for each of its extents.
+    hosts: u16,
+    remapped: u16,
+    /// For each of its extents, a bit for each block.
+    free: [u16; REGION_EXTENTS as usize],
+}
+
+#[derive(Default)]
+pub struct FreeBlocks {
+    regions: Sparse<Region>,
+    by_class: BTreeSet<(u16, Reverse<u32>)>,
+    with_hosts: BTreeSet<u32>,
+    count: u64,
+    /// [`FreeBlocks::take_next`] goes through these.
+    cursor: Range<u64>,
+}
+
+impl FreeBlocks {
+    #[inline]
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// A bit for each free block in the home of an extent.
+    #[inline]
+    pub fn of(&self, extent: u32) -> u16 {
+        self.region(extent).free[(extent % REGION_EXTENTS) as usize]
+    }
+
+    pub fn is_free(&self, block: u64) -> bool {
+        self.of(extent_of(block)) & bit_of(block) != 0
+    }
+
+    pub fn is_host(&self, extent: u32) -> bool {
+        self.region(extent).hosts >> (extent % REGION_EXTENTS) & 1 == 1
+    }
+
+    /// Whether the extent has had a displaced block since it was taken.
+    #[inline]
+    pub fn is_remapped(&self, extent: u32) -> bool {
+        self.region(extent).remapped >> (extent % REGION_EXTENTS) & 1 == 1
+    }
+
+    pub fn any_host(&self) -> Option<u32> {
+        let first = self.with_hosts.first()? * REGION_EXTENTS;
+        Some(first + self.region(first).hosts.trailing_zeros())
+    }
+
+    #[inline]
+    fn region(&self, extent: u32) -> Region {
+        self.regions.get((extent / REGION_EXTENTS).into())
+    }
+
+    /// A host does not count as remapped.
+    pub fn set_host(&mut self, extent: u32, is_host: bool) {
+        let (number, bit) = (extent / REGION_EXTENTS, 1 << (extent % REGION_EXTENTS));
+        self.regions.update(number.into(), |region| {
+            region.hosts = if is_host { region.hosts | bit } else { region.hosts & !bit };
+            region.remapped &= !bit;
+        });
+        match self.region(extent).hosts {
+            0 => self.with_hosts.remove(&number),
+            _ => self.with_hosts.insert(number),
+        };
+    }
+
+    pub fn note_remapped(&mut self, extent: u32) {
+        if !self.is_remapped(extent) {
+            let bit = 1 << (extent % REGION_EXTENTS);
+            self.regions.update((extent / REGION_EXTENTS).into(), |region| region.remapped |= bit);
+        }
+    }
+
+    /// Makes exactly these blocks of an extent's home free.
+    pub fn set(&mut self, extent: u32, free: u16) {
+        let (number, mut region) = (extent / REGION_EXTENTS, self.region(extent));
+        let before = region.count;
+        let replaced = std::mem::replace(&mut region.free[(extent % REGION_EXTENTS) as usize], free);
+        region.count = before + free.count_ones() as u16 - replaced.count_ones() as u16;
+        self.regions.set(number.into(), region);
+        self.count = self.count + u64::from(region.count) - u64::from(before);
+        let [from, to] = [before, region.count].map(|count| count.div_ceil(CLASS_BLOCKS));
+        if from != to {
+            self.by_class.remove(&(from, Reverse(number)));
+            self.by_class.extend((to > 0).then_some((to, Reverse(number))));
+        }
+    }
+
+    pub fn add(&mut self, block: u64) {
+        let free = self.of(extent_of(block));
+        assert!(free & bit_of(block) == 0, "block {block} is freed twice");
+        self.set(extent_of(block), free | bit_of(block));
+    }
+
+    /// False if the block is not free.
+    pub fn take(&mut self, block: u64) -> bool {
+        let free = self.of(extent_of(block));
+        self.set(extent_of(block), free & !bit_of(block));
+        free & bit_of(block) != 0
+    }
+
+    /// The free blocks of the emptiest region, rounded up to a class.
+    pub fn most_in_a_region(&self) -> u32 {
+        self.by_class.last().map_or(0, |(class, _)| u32::from(class * CLASS_BLOCKS))
+    }
+
+    /// Puts the cursor on the emptiest region.
+    pub fn open_emptiest(&mut self) {
+        let (_, Reverse(number)) = self.by_class.last().expect("the caller has counted the free blocks");
+        let first = u64::from(*number) * u64::from(REGION_BLOCKS);
+        self.cursor = first..first + u64::from(REGION_BLOCKS);
+    }
+
+    /// Puts the cursor on the home of an extent.
+    pub fn open(&mut self, extent: u32) {
+        self.cursor = home_of(extent);
+    }
+
+    /// Moves the cursor to its next free block, if it has one.
+    #[inline]
+    pub fn peek(&mut self) -> Option<u64> {
+        while !self.cursor.is_empty() {
+            let (extent, nth) = (extent_of(self.cursor.start), self.cursor.start % u64::from(EXTENT_BLOCKS));
+            match self.of(extent) >> nth {
+                0 => self.cursor.start = home_of(extent).end,
+                free => {
+                    self.cursor.start += u64::from(free.trailing_zeros());
+                    return Some(self.cursor.start);
+                }
+            }
+        }
+        None
+    }
+
+    #[inline]
+    pub fn take_next(&mut self) -> Option<u64> {
+        self.peek().inspect(|block| _ = self.take(*block))
+    }
+}
+
+fn bit_of(block: u64) -> u16 {
+    1 << (block % u64::from(EXTENT_BLOCKS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_emptiest_region_is_given_out_in_order() {
+        let mut blocks = FreeBlocks::default();
+        [3, 9].into_iter().chain(300..310).chain([511, 512]).for_each(|block| blocks.add(block));
+        assert_eq!((blocks.count(), blocks.most_in_a_region()), (14, 16));
+        let mut drain = || {
+            blocks.open_emptiest();
+            std::iter::from_fn(|| blocks.take_next()).collect::<Vec<_>>()
+        };
+        assert_eq!([drain(), drain(), drain()], [(300..310).chain([511]).collect(), vec![3, 9], vec![512]]);
+        assert_eq!((blocks.count(), blocks.most_in_a_region(), blocks.take(3)), (0, 0, false));
+    }
+}
