@@ -55,7 +55,7 @@ pub(super) struct Member {
     pub version: Version,
     /// It has all writes up to this one, though some may be torn.
     pub complete: Sequence,
-    /// A large write is incomplete there.
+    /// A large or direct write is incomplete there.
     pub is_torn: bool,
     pub part: Part,
 }
@@ -122,7 +122,7 @@ pub(super) fn judge(own: &Member, sync_state: SyncState, others: &[Member], rule
     }
     if own.is_torn && in_sync().any(|m| !m.is_torn) {
         // The write may have been acknowledged. Our older data would replace it on the others.
-        return Verdict::Yield("a large write is incomplete there");
+        return Verdict::Yield("a write is incomplete there");
     }
     let is_unchecked =
         matches!(sync_state, SyncState::Unchecked | SyncState::Refuted) && !on(Mutant::OldestTailWins);

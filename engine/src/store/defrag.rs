@@ -158,8 +158,12 @@ impl Defrag {
         let (most, mut homings) =
             (spare.min(if self.is_idle() { IDLE_HOMINGS } else { BUSY_HOMINGS }), Vec::new());
         for _ in 0..SCAN_STEP {
+            // The first page always leaves the queue, or blocks that can't be sorted would be tried for ever.
+            let is_first = homings.is_empty();
             match self.to_sort.first() {
-                Some(page) if sort::reserve(parts, *page, &mut homings, most) => self.to_sort.pop_first(),
+                Some(page) if sort::reserve(parts, *page, &mut homings, most) || is_first => {
+                    self.to_sort.pop_first()
+                }
                 _ => break,
             };
         }

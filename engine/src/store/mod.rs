@@ -650,7 +650,8 @@ impl Store {
         self.admission.refresh(io);
         let (space, chunks) = (&self.space, &self.chunks);
         self.admission.is_tight(space, chunks) && {
-            let needs = Needs::of(self.chunks.get(chunk).unwrap_or(&Chunk::default()), blocks, space);
+            let mut needs = Needs::of(self.chunks.get(chunk).unwrap_or(&Chunk::default()), blocks, space);
+            self.admission.divert(&mut needs, blocks, space, chunks);
             needs.is_new && self.admission.judge(&needs, false, space, chunks) == Verdict::NoSpace
         }
     }
@@ -908,6 +909,7 @@ impl Store {
             Op::Part(_) => unreachable!("only the whole of a split operation ends"),
             Op::Stock(run) => {
                 self.direct.stock.on_filled(parts!(self, io), run, result)?;
+                self.writeback.mark_dirty(io);
                 self.space_changed = true;
             }
             Op::MapPage(read) => self.page_read(io, read, result)?,
@@ -1289,7 +1291,12 @@ impl Store {
         self.admission.divert(&mut needs, blocks, &self.space, &self.chunks);
         let mut verdict = self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks);
         // Another program has taken the reserve for overwrites, so there are no new extents to replace the old ones.
-        if verdict == Verdict::NoSpace && !needs.is_new && write::fits_journal(&op, &self.disk) {
+        // Or the remap table has no room for the blocks that would replace them.
+        let lacks_rows = needs.is_direct && !self.disk.remap.has_room(&self.disk.config);
+        if (verdict == Verdict::NoSpace || lacks_rows)
+            && !needs.is_new
+            && write::fits_journal(&op, &self.disk)
+        {
             needs = Needs::in_place(&self.chunks[op.chunk], blocks, &self.space);
             verdict = self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks);
         }

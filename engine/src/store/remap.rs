@@ -20,7 +20,7 @@ const ROW_WORDS: usize = HIGH + BLOCKS / 8;
 const ROWS_PER_PAGE: u32 = (BODY_WORDS / ROW_WORDS) as u32;
 /// The table takes at most this part of the memory for map pages. A start reads all of it, hence the second limit.
 const MEMORY_SHARE: u64 = 4;
-const MAX_BYTES: u64 = 512 << 20;
+const MAX_BYTES: u64 = 128 << 20;
 
 type Row = [u32; ROW_WORDS];
 
@@ -57,13 +57,19 @@ impl Remap {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        (self.rows.len() * BLOCK_BYTES) as u64
+        (self.rows.len() * BLOCK_BYTES) as u64 + self.index_bytes()
+    }
+
+    /// The table of free blocks (space/blocks.rs) covers about the same extents as `row_of`, and is smaller.
+    #[inline]
+    fn index_bytes(&self) -> u64 {
+        2 * self.row_of.memory_bytes()
     }
 
     /// Whether writes that have a choice may add rows.
     #[inline]
     pub fn has_room(&self, config: &StoreConfig) -> bool {
-        u64::from(self.used) * (size_of::<Row>() as u64)
+        u64::from(self.used) * size_of::<Row>() as u64 + self.index_bytes()
             < (config.map_cache_bytes / MEMORY_SHARE).min(MAX_BYTES)
     }
 

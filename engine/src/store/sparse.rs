@@ -7,6 +7,7 @@ pub const GROUP: usize = 32;
 #[derive(Default)]
 pub struct Sparse<T> {
     groups: Vec<Option<Box<[T; GROUP]>>>,
+    allocated: usize,
 }
 
 impl<T: Copy + Default + PartialEq> Sparse<T> {
@@ -22,10 +23,17 @@ impl<T: Copy + Default + PartialEq> Sparse<T> {
             self.groups.resize_with(number + 1, || None);
         }
         let group = &mut self.groups[number];
+        self.allocated += usize::from(group.is_none());
         group.get_or_insert_default()[at as usize % GROUP] = value;
         if value == T::default() {
-            group.take_if(|group| group.iter().all(|entry| *entry == value));
+            let gone = group.take_if(|group| group.iter().all(|entry| *entry == value));
+            self.allocated -= usize::from(gone.is_some());
         }
+    }
+
+    /// That of the entries.
+    pub fn memory_bytes(&self) -> u64 {
+        (self.allocated * size_of::<[T; GROUP]>()) as u64
     }
 
     pub fn update(&mut self, at: u64, change: impl FnOnce(&mut T)) {

@@ -71,6 +71,10 @@ impl Direct {
         {
             return false;
         }
+        // A checkpoint would have to write a page of the table for each block.
+        if !parts.chunks.deltas.has_room(&parts.disk.config) {
+            return false;
+        }
         self.stock.note_demand(parts, admission, blocks.len() as u32);
         if parts.space.free_blocks() < blocks.len() as u64 {
             return false;

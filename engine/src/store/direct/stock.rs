@@ -130,7 +130,7 @@ fn step_of(parts: &Parts) -> u32 {
 /// Free blocks take space in the file system. So they may at most double that of the remapped extents.
 #[inline]
 pub fn may_grow(parts: &Parts, admission: &Admission) -> bool {
-    let most = u64::from(parts.disk.remap.len()) * u64::from(EXTENT_BLOCKS) + u64::from(MAX_WAITING_BLOCKS);
+    let most = u64::from(parts.disk.remap.len() + STEPS * step_of(parts)) * u64::from(EXTENT_BLOCKS);
     parts.space.extents.blocks.count() <= most
         && admission.may_split(step_of(parts).into(), parts.space, parts.chunks)
 }

@@ -40,6 +40,8 @@ pub fn claim(parts: &mut Parts, blocks: impl Iterator<Item = u64>) -> Result<Vec
             adopted.entry(block).and_modify(|user| *user = address);
         }
     }
+    // An extent whose blocks are all at home has no row, but must not become free while a record names one of them.
+    adopted.values().for_each(|address| parts.space.extents.blocks.note_remapped(extent_of(*address)));
     Ok(adopted.into_values().collect())
 }
 

@@ -272,6 +272,7 @@ impl Admission {
             // Its blocks take their space now, and their extents may need it once more until the checkpoint has ended.
             needs.whole_extents = (blocks.len() as u64).div_ceil(EXTENT_BLOCKS.into());
             needs.small_extents += diverted;
+            needs.bytes = needs.bytes.saturating_sub(diverted * EXTENT_BYTES) + PAIR_BYTES as u64;
         }
     }
 
@@ -284,13 +285,15 @@ impl Admission {
     pub fn judge(&self, needs: &Needs, is_owed: bool, space: &Space, chunks: &Chunks) -> Verdict {
         let is_optional = needs.is_new && !is_owed;
         let (kept, reserve) = match is_optional {
-            true => (owed_extents(space), DISK_RESERVE_BYTES),
+            true => (owed_extents(space).saturating_sub(needs.diverted_extents.into()), DISK_RESERVE_BYTES),
             false => (0, DISK_RESERVE_BYTES - OWED_BYTES),
         };
         let wanted = needs.whole_extents + needs.small_extents + kept;
         // An overwrite frees as much as it takes, so it need not leave space for waiting writes.
         let waiting = if needs.is_new { backlog_bytes(space, chunks) } else { 0 };
         let fits_on_disk = needs.bytes == 0 || self.disk_free_bytes >= needs.bytes + waiting + reserve;
+        // Each waiting block of a diverted extent counts as an extent, until its checkpoint.
+        let fits_soon = chunks.backlog.direct > 0 && self.disk_free_bytes >= needs.bytes + reserve;
         let of_budget = match &self.account {
             // An overwrite frees as much as it takes, so it is never refused for what other shards have taken.
             Some(account) if needs.is_new => self.judge_budget(account, needs, is_optional, space, chunks),
@@ -301,10 +304,15 @@ impl Admission {
         }
         if of_budget == Verdict::Later || self.spare_extents(space, chunks) < wanted {
             // On a full file system, a checkpoint would not end.
-            let comes = u64::from(space.extents.unnamed()) >= wanted && (fits_on_disk || !is_optional);
+            let comes =
+                u64::from(space.extents.unnamed()) >= wanted && (fits_on_disk || fits_soon || !is_optional);
             return if comes { Verdict::Later } else { Verdict::NoSpace };
         }
-        if fits_on_disk { Verdict::Fits } else { Verdict::NoSpace }
+        match (fits_on_disk, fits_soon) {
+            (true, _) => Verdict::Fits,
+            (false, true) => Verdict::Later,
+            (false, false) => Verdict::NoSpace,
+        }
     }
 
     /// Other shards don't see this one's writes until they are written back, so these may take only its part of what is
@@ -367,7 +375,7 @@ fn backlog_bytes(space: &Space, chunks: &Chunks) -> u64 {
     } else {
         0
     };
-    chunks.backlog.blocks as u64 * BLOCK_BYTES as u64
+    (chunks.backlog.blocks - chunks.backlog.direct) as u64 * BLOCK_BYTES as u64
         + u64::from(chunks.backlog.map_pages) * PAIR_BYTES as u64
         + copied
 }

@@ -74,7 +74,7 @@ impl Space {
     pub fn take_extent(&mut self, remap: &mut Remap) -> Option<u32> {
         let has_blocks = self.extents.blocks.count() >= EXTENT_BLOCKS.into();
         if !has_blocks || !self.must_not_grow && self.extents.free_whole() > 0 {
-            return self.extents.take();
+            return self.extents.take().or_else(|| self.take_replayed());
         }
         let blocks = &mut self.extents.blocks;
         let extent = blocks.any_host().expect("free blocks are those of hosts");

@@ -33,6 +33,8 @@ pub struct Retirement {
     released_before: Option<Position>,
     /// The number of [`Retired::Stock`] in all lists.
     stock: usize,
+    /// False until the first checkpoint after a start is committed.
+    has_expired: bool,
 }
 
 impl Space {
@@ -53,6 +55,15 @@ impl Space {
     /// The running checkpoint has moved a block from here, where the reads below this id may still look for it.
     pub fn retire_block(&mut self, block: u64, reads_until: u64) {
         self.retirement.waiting.push((self.retirement.stamp, reads_until, Retired::Block(block)));
+    }
+
+    /// For the first checkpoint: a remapped extent that the replay has released, with its physical blocks. A replayed
+    /// discard also releases one that had stayed for a waiting write, to which no other was promised.
+    pub(super) fn take_replayed(&mut self) -> Option<u32> {
+        let Retirement { waiting, has_expired: false, .. } = &mut self.retirement else { return None };
+        let at = waiting.iter().rposition(|(.., retired)| matches!(retired, Retired::Extent(_)))?;
+        let (.., Retired::Extent(extent)) = waiting.swap_remove(at) else { unreachable!("just found") };
+        Some(extent)
     }
 
     /// Whether a further checkpoint would let some go.
@@ -79,7 +90,8 @@ impl Space {
         cut: Position,
         oldest_read: u64,
     ) {
-        let Retirement { waiting, ready, released_before, .. } = &mut self.retirement;
+        let Retirement { waiting, ready, released_before, has_expired, .. } = &mut self.retirement;
+        *has_expired = true;
         released_before.take_if(|before| *before <= cut);
         let expired = waiting.extract_if(.., |(behind, until, _)| *behind <= cut && *until <= oldest_read);
         ready.extend(expired.map(|(.., retired)| retired));

@@ -132,6 +132,10 @@ impl Bench {
             return;
         }
         let mut used = BTreeSet::new();
+        assert!(
+            disk.remap.extents().all(|extent| space.extents.is_referenced(extent)),
+            "seed {seed}: a stale row"
+        );
         for block in extents.flat_map(home_of).map(|address| disk.remap.get(address)) {
             assert!(used.insert(block) && !space.extents.blocks.is_free(block), "seed {seed}: block {block}");
         }
@@ -212,23 +216,22 @@ fn large_writes_fill_the_free_blocks_when_no_extent_is_whole() {
 fn free_blocks_serve_new_data_when_another_program_has_taken_the_file_systems_space() {
     let mut guest = Guest::new(4);
     guest.overwrite(12_288, DEPTH);
+    guest.b.snapshot(0, 9);
     guest.b.rest(30);
     let (used, blocks) = (guest.b.io.disk().used_bytes(), guest.b.store.space.free_blocks());
     assert!(blocks > 3000, "{blocks}");
     guest.b.io.disk().set_capacity(used + DISK_RESERVE_BYTES + (4 << 20));
     guest.b.pass(CHECK_DISK_EVERY);
-    assert_eq!(guest.b.space().1, (4 << 20) + blocks * BLOCK_BYTES as u64);
-    guest.chunks.push(vec![0; CHUNK_BLOCKS as usize]);
-    for first in (0..CHUNK_BLOCKS).step_by(64) {
-        guest.put(4, first, 64).unwrap();
-        guest.b.apply();
-    }
+    assert!(guest.b.space().1 >= blocks * BLOCK_BYTES as u64);
+    assert!(!guest.b.store.is_full_for(&mut guest.b.io, ChunkId(4), &(0..CHUNK_BLOCKS)));
+    guest.add_chunk(CHUNK_BLOCKS).unwrap();
     guest.verify();
 }
 
 #[test]
 fn the_data_file_stays_within_twice_its_contents_and_the_shards_part_of_the_capacity() {
-    for (others_mib, most_mib) in [(0, 2 * 8 + 3), (52, 8 + 2)] {
+    // The blocks that wait for a checkpoint and the stock come on top of twice the contents.
+    for (others_mib, most_mib) in [(0, 2 * 8 + 4 + 2), (46, 8 + 5)] {
         let budget = crate::budget::Budget::new(64 << 20, 2);
         let mut other = crate::budget::Account::new(budget.clone());
         other.publish(others_mib * 16);
@@ -321,6 +324,75 @@ fn a_torn_batch_leaves_the_old_blocks_and_says_so() {
 }
 
 #[test]
+fn a_replay_frees_an_extent_whose_last_displaced_block_a_write_has_brought_home() {
+    let mut guest = Guest::new(1);
+    guest.overwrite(128, DEPTH);
+    let remap = &guest.b.store.disk.remap;
+    let extent = remap.extents().find(|extent| remap.displaced(*extent).count() == 1).expect("there is one");
+    let (address, _) = remap.displaced(extent).next().expect("just counted");
+    // This write stays in flight, so the checkpoint does not trim the records behind its own.
+    guest.b.write(5, 0, &[1; 16], 1);
+    guest.b.settle_journal();
+    let held = guest.b.io.pending();
+    guest.b.store.space.extents.blocks.open(extent);
+    guest.start(0, address as u32, 1);
+    guest.b.settle_without(&held);
+    guest.b.pass(CHECKPOINT_AFTER * 2);
+    guest.b.settle_without(&held);
+    assert!(!guest.b.store.disk.remap.contains(extent) && guest.b.store.journal_fill().0 > 0);
+    guest.b.discard(0, extent * EXTENT_BLOCKS, EXTENT_BLOCKS, 1 << 20);
+    guest.b.settle_journal();
+    guest.chunks[0][(extent * EXTENT_BLOCKS) as usize..][..16].fill(0);
+    let mut guest = Guest { b: guest.b.crash(1), ..guest };
+    guest.b.check_extents(0);
+    guest.add_chunk(CHUNK_BLOCKS).unwrap();
+    guest.verify_also_after_a_crash();
+}
+
+#[test]
+fn a_nearly_full_store_starts_although_its_replay_frees_remapped_extents_that_writes_wait_for() {
+    let small = on_flash(StoreConfig { capacity_bytes: 9 << 20, ..config() });
+    let mut guest = Guest::on(Bench::open(TestIo::new(1), &small), 1);
+    guest.overwrite(2304, DEPTH);
+    let discard = |guest: &mut Guest, blocks: Range<u32>| {
+        let ticket = guest.b.discard(0, blocks.start, blocks.len() as u32, 1 << 20);
+        guest.b.ok(ticket);
+        guest.chunks[0][blocks.start as usize..blocks.end as usize].fill(0);
+    };
+    let firsts = || (0..24).map(|nth| nth * EXTENT_BLOCKS);
+    firsts().for_each(|first| discard(&mut guest, first + 1..first + EXTENT_BLOCKS));
+    guest.b.rest(15);
+    guest.b.store.direct.is_allowed = false;
+    for first in firsts() {
+        guest.put(0, first + 5, 1).unwrap();
+        discard(&mut guest, first..first + 1);
+    }
+    assert!(guest.b.store.chunks.backlog.blocks > guest.b.store.space.extents.free() as usize);
+    let mut guest = Guest { b: guest.b.crash(1), ..guest };
+    assert_eq!(guest.b.broken, None);
+    guest.b.allow_direct_writes();
+    guest.verify_also_after_a_crash();
+}
+
+#[test]
+fn a_damaged_remap_table_is_rewritten_from_memory_or_refused_at_a_start() {
+    let mut guest = Guest::new(1);
+    guest.overwrite(320, DEPTH);
+    guest.b.write_tables();
+    let damage = |disk: &mut VirtualDisk| {
+        (0..2).for_each(|place| _ = disk.flip_bit("shard-000/remap", place * 4096 + 70, 0))
+    };
+    let mut disk = guest.b.io.crash_copy(CrashKind::Process, 1);
+    damage(&mut disk);
+    let refused = Bench::open(TestIo::with_disk(disk, 1), &guest.b.config).broken;
+    assert!(refused.is_some_and(|why| why.contains("shard-000/remap is corrupt")));
+    damage(guest.b.io.disk());
+    assert_eq!(guest.b.read_back(), ["shard-000/remap"]);
+    guest.b.rest(10);
+    guest.verify_also_after_a_crash();
+}
+
+#[test]
 fn a_snapshot_keeps_its_blocks_and_frees_them_with_itself() {
     let mut guest = Guest::new(1);
     guest.overwrite(1024, DEPTH);
@@ -341,7 +413,7 @@ fn the_remap_table_stays_within_its_memory() {
     let config = StoreConfig { map_cache_bytes: 32 << 10, ..on_flash(config()) };
     let mut guest = Guest::on(Bench::open(TestIo::new(1), &config), 4);
     (0..16).for_each(|_| _ = guest.overwrite(128, DEPTH));
-    // The rows of one checkpoint come on top of the 108 that fit.
-    assert!((100..108 + 128).contains(&guest.remapped_extents()), "{}", guest.remapped_extents());
+    // The rows of one checkpoint come on top of those that fit into 8 KiB.
+    assert!((64..108 + 128).contains(&guest.remapped_extents()), "{}", guest.remapped_extents());
     guest.verify_also_after_a_crash();
 }

@@ -173,7 +173,13 @@ impl Planner {
                         to
                     }
                     (_, Some(place)) => place.extent,
-                    (_, None) => plan.allocate(chunk, space, &mut disk.remap, nth, own)?,
+                    (_, None) => {
+                        // The first extent of a chunk is often all of a small file. But a home that a block leaves must
+                        // have its space in the file system.
+                        let preallocates =
+                            nth > 0 || overlay.range(blocks_of(nth)).any(|(_, block)| block.held.is_direct());
+                        plan.allocate(chunk, space, &mut disk.remap, (nth, own), preallocates)?
+                    }
                 };
                 last = Some((nth, extent));
                 match &newer.held {
@@ -219,13 +225,12 @@ impl Plan {
         chunk: &mut Chunk,
         space: &mut Space,
         remap: &mut Remap,
-        nth: u32,
-        own: Option<u32>,
+        (nth, own): (u32, Option<u32>),
+        preallocates: bool,
     ) -> Result<u32, StoreError> {
         let goal = chunk.goal(nth, 1).filter(|_| !space.must_not_grow);
         let extent = own.or_else(|| space.extents.take_at(goal, 1)).map_or_else(|| take(space, remap), Ok)?;
-        // The first extent of a chunk is often all of a small file.
-        self.sparse.extend((nth > 0 && space.extents.is_hole(extent)).then_some(extent));
+        self.sparse.extend((preallocates && space.extents.is_hole(extent)).then_some(extent));
         space.extents.refer(extent);
         chunk.page(nth).set_place(nth % PAGE_EXTENTS, Some(Place::whole(extent)));
         Ok(extent)
