@@ -213,6 +213,7 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         property::ENCODING => ("K+M", "Erasure coding: K fragments of data, M of parity"),
         property::COMPRESSION => ("lz4", "Compresses data when it is coded; or none"),
         property::PARITY_TIER => ("N", "Tier of the fragments that hold parity, or none"),
+        property::KEEP_TOGETHER => ("SIZE", "On flash, so much of a file shares its servers; or off"),
         property::BACKUP_MAX_AGE => ("TIME", "'health' warns if the last backup is older"),
         property::LAST_BACKUP => ("SECONDS", "Unix time of it; 'backup create' sets this"),
         property::BACKUP_FAULTS => ("LIST", "Damage to its backups; 'backup' sets this"),

@@ -21,6 +21,9 @@ pub struct ChunkReport {
 pub const BEHIND: &str = "its version is behind that of another replica";
 pub const EMPTY: &str = "it was empty, and another replica was not";
 
+/// Among the flags of a [`CsRequest::Register`]: the kernel says that the drive with the data does not rotate.
+pub const FLASH_FLAG: char = 'F';
+
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum CsRequest {
     /// First message of a shard after the handshake. `incarnation` grows with every start of the process.

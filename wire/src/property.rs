@@ -3,7 +3,7 @@
 //! of its own has that of the nearest directory above it.
 
 use crate::coding::Compression;
-use crate::{FeatureLevel, FileId};
+use crate::{Feature, FeatureLevel, FileId};
 use host::input;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -43,6 +43,10 @@ pub const AUTO: &str = "auto";
 pub const PARITY_TIER: &str = "parity-tier";
 /// The [`Compression`] of new bases, or [`NONE`].
 pub const COMPRESSION: &str = "compression";
+/// Bytes of a file whose new chunks prefer the same servers and shard, on flash. 0: each chunk is placed by itself.
+pub const KEEP_TOGETHER: &str = "keep-together";
+/// Where no [`KEEP_TOGETHER`] is set.
+pub const DEFAULT_KEEP_TOGETHER_BYTES: u64 = 64 << 30;
 
 /// Seconds after which the backup of a file or directory is overdue.
 pub const BACKUP_MAX_AGE: &str = "backup-max-age";
@@ -55,6 +59,8 @@ pub const BACKUP_FAULTS: &str = "backup-faults";
 /// overrides that of a directory above.
 pub const NONE: &str = "none";
 const MAX_VALUE_BYTES: usize = 1024;
+/// The smallest chunk. Less is a size without its unit.
+const MIN_STRETCH_BYTES: u64 = 1 << 20;
 
 /// A property that `set-attr` and `get-attr` know.
 pub struct Known {
@@ -120,6 +126,11 @@ pub const KNOWN: &[Known] = &[
         ..limit(TOTAL_BANDWIDTH_LIMIT, parse_bandwidth, show_bytes)
     },
     Known { restrains: false, ..limit(PARITY_TIER, parse_tier, str::to_string) },
+    Known {
+        restrains: false,
+        level: Feature::Stretches.level(),
+        ..limit(KEEP_TOGETHER, parse_stretch, show_stretch)
+    },
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -207,6 +218,17 @@ fn parse_tier(text: &str) -> Result<String, String> {
         Ok(tier @ 0..=3) => Ok(tier.to_string()),
         _ => Err("a tier from 0 to 3, or none".into()),
     }
+}
+
+fn parse_stretch(text: &str) -> Result<String, String> {
+    match input::size(text, 1) {
+        Ok(bytes @ (0 | MIN_STRETCH_BYTES..)) => Ok(bytes.to_string()),
+        _ => Err(format!("'{}' is neither off nor a size of at least 1M, such as 16G", input::excerpt(text))),
+    }
+}
+
+fn show_stretch(stored: &str) -> String {
+    if stored == "0" { "off".into() } else { show_bytes(stored) }
 }
 
 fn parse_trash(text: &str) -> Result<String, String> {
@@ -307,6 +329,8 @@ mod tests {
             (BANDWIDTH_LIMIT, "0", "0", "0"),
             (QUOTA, "4097", "4097", "4097"),
             (BACKUP_FAULTS, "A:1:0,b:0:2", "0000000a:1:0,0000000b:0:2", "0000000a:1:0,0000000b:0:2"),
+            (KEEP_TOGETHER, "16 GiB", "17179869184", "16G"),
+            (KEEP_TOGETHER, "Off", "0", "off"),
             (TRASH, "1w", "604800", "7d"),
             (TRASH, "1mo", "2592000", "30d"),
             (TRASH, "Off", "0", "0"),
@@ -334,6 +358,11 @@ mod tests {
         assert_eq!(known(PARITY_TIER).unwrap().stored("off"), Ok(None));
         assert_eq!(known(PARITY_TIER).unwrap().stored("0"), Ok(Some("0".into())));
         assert!(known(PARITY_TIER).unwrap().stored("4").is_err());
+        for typed in ["64", "on", "-1G"] {
+            let why =
+                format!("keep-together: '{typed}' is neither off nor a size of at least 1M, such as 16G");
+            assert_eq!(known(KEEP_TOGETHER).unwrap().stored(typed), Err(why));
+        }
         assert!(known(TRASH).unwrap().stored("unlimited").is_err(), "it must not mean off");
         for (name, typed) in [(IOPS_LIMIT, "-1"), (BANDWIDTH_LIMIT, "100"), (QUOTA, "0"), (TRASH, "soon")] {
             assert!(known(name).unwrap().stored(typed).unwrap_err().starts_with(name));

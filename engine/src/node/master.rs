@@ -5,7 +5,7 @@ use super::{CsShard, load, space};
 use shards::{ConnId, Io};
 use std::time::Duration;
 use wire::coding::CodingReport;
-use wire::cs_api::{ChunkSet, CsCommand, CsReply, CsRequest, ShardHeartbeat};
+use wire::cs_api::{ChunkSet, CsCommand, CsReply, CsRequest, FLASH_FLAG, ShardHeartbeat};
 use wire::hello::Rules;
 use wire::space::ChangeOrder;
 use wire::{ChunkId, Frame, Kind, decode};
@@ -25,7 +25,7 @@ impl CsShard {
             location: c.location.clone(),
             tier: c.tier,
             space: space(store, io),
-            flags: c.flags.clone(),
+            flags: c.flags.chars().chain((c.store.is_flash == Some(true)).then_some(FLASH_FLAG)).collect(),
         };
         self.session.announce(io, &request);
     }

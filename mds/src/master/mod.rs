@@ -79,6 +79,7 @@ pub struct Master {
     truncations: files::truncations::Truncations,
     delegations: Delegations,
     forks: chunks::forks::Forks,
+    stretches: chunks::stretches::BegunStretches,
     announcements: chunks::new_chunks::Announcements,
     lossy: chunks::lossy::LossyChunks,
     damaged: chunks::salvage::DamagedChunks,

@@ -463,17 +463,9 @@ impl Master {
             let detail = format!("the license is {}", license.explained());
             return cx.refuse(requester, Status::NoSpace, detail);
         }
-        match allocation::place(
-            &mut self.topology,
-            &mut self.registry,
-            &self.sessions,
-            client,
-            file,
-            &missing,
-            cx,
-        ) {
-            Some(placements) => {
-                let op = Op::Allocate { file, lease, first, count, placements };
+        match self.place(client, file, &missing, cx) {
+            Some(places) => {
+                let op = places.into_op(file, lease, first, count);
                 let command =
                     Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
                 self.mutate(requester, &command, cx);
@@ -492,6 +484,17 @@ impl Master {
             }
             None => allocation::refuse(&self.topology, &self.registry, &mut self.events, requester, file, cx),
         }
+    }
+
+    fn place(
+        &mut self,
+        writer: ClientId,
+        file: FileId,
+        missing: &[u32],
+        cx: &mut Context<'_>,
+    ) -> Option<allocation::Places> {
+        let Master { topology, registry, stretches, sessions, .. } = self;
+        allocation::place(topology, registry, stretches, sessions, (writer, file), missing, cx)
     }
 
     /// A directory with the set-group-ID bit passes its group on to new entries, and the bit to directories. A client
@@ -514,17 +517,9 @@ impl Master {
                 && *kind == FileKind::File
                 && self.license.lets_grow()
                 && !limits::has_quota(cx.state, *parent)
-                && let Some(placements) = allocation::place(
-                    &mut self.topology,
-                    &mut self.registry,
-                    &self.sessions,
-                    *client,
-                    *parent,
-                    &[0],
-                    cx,
-                )
+                && let Some(places) = self.place(*client, *parent, &[0], cx)
             {
-                *first = placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
+                *first = places.placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
             }
         }
         self.mutate(requester, &command, cx);
@@ -554,21 +549,8 @@ impl Master {
             && !limits::restrains(cx.state, directory);
         // Without places no files are made, and the client gets only the directory, in which it can remove many files with
         // one request. That is proposed all the same: a repeated request must find its first answer.
-        let places = may_grow
-            .then(|| {
-                allocation::place(
-                    &mut self.topology,
-                    &mut self.registry,
-                    &self.sessions,
-                    client,
-                    directory,
-                    &vec![0; files as usize],
-                    cx,
-                )
-            })
-            .flatten();
-        let places = places.unwrap_or_default();
-        let replicas = places.into_iter().map(|p| p.replicas).collect();
+        let places = may_grow.then(|| self.place(client, directory, &vec![0; files as usize], cx)).flatten();
+        let replicas = places.unwrap_or_default().placements.into_iter().map(|p| p.replicas).collect();
         let op = Op::Delegate { directory, replicas };
         let command = Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
         self.mutate(requester, &command, cx);
@@ -597,6 +579,7 @@ fn needs_room(op: &Op) -> bool {
             | Op::Posix(_)
             | Op::SetXattr { .. }
             | Op::Allocate { .. }
+            | Op::AllocateBeside { .. }
             | Op::SetAttr { .. }
             | Op::Rename { .. }
             | Op::Extend { .. }

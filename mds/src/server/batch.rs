@@ -34,9 +34,10 @@ pub enum Due {
 pub fn takes(command: &Command, state: &State) -> bool {
     match command {
         // The master counts a new chunk towards its quota until the entry with that index is applied.
-        Command::Client { op: Op::Allocate { file, placements, .. }, .. } => {
-            placements.is_empty() || !limits::has_quota(state, *file)
-        }
+        Command::Client {
+            op: Op::Allocate { file, placements, .. } | Op::AllocateBeside { file, placements, .. },
+            ..
+        } => placements.is_empty() || !limits::has_quota(state, *file),
         Command::Internal { op: Internal::Forked { .. }, .. } => true,
         _ => false,
     }

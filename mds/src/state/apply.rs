@@ -164,9 +164,10 @@ impl State {
             (Answer::Wire(reply), _) => Reply::Wire(reply.clone().load()),
             // The sets may have changed since, and a fork may have replaced a shared chunk: what the file has now answers
             // the request as well.
-            (Answer::Maps, Op::Allocate { file, first, count, .. }) => {
-                self.map(*file, *first, *count).map_or_else(Reply::from, Reply::Maps)
-            }
+            (
+                Answer::Maps,
+                Op::Allocate { file, first, count, .. } | Op::AllocateBeside { file, first, count, .. },
+            ) => self.map(*file, *first, *count).map_or_else(Reply::from, Reply::Maps),
             (Answer::Maps, _) => Reply::Maps(Vec::new()),
         })
     }
@@ -257,9 +258,12 @@ impl State {
             Op::Trash(op) => ops::trash_op(tables, now_ms, op),
             Op::Frozen(op) => ops::frozen_op(tables, now_ms, op),
             Op::Mirror(op) => ops::mirror_op(tables, client, now_ms, op),
-            Op::Allocate { file, lease, first, count, placements } => {
+            Op::Allocate { file, lease, first, count, placements }
+            | Op::AllocateBeside { file, lease, first, count, placements, .. } => {
+                let beside = if let Op::AllocateBeside { beside, .. } = op { &beside[..] } else { &[] };
                 let newest = tables.chunks.newest();
-                let views = ops::allocate(tables, client, *file, *lease, *first, *count, placements)?;
+                let views =
+                    ops::allocate(tables, client, *file, *lease, (*first, *count), placements, beside)?;
                 let new = views.iter().filter(|view| view.chunk > newest);
                 tables.effects.extend(new.map(|view| Effect::ChunkBound { chunk: view.chunk }));
                 return Ok(Reply::Maps(views));

@@ -234,6 +234,17 @@ pub enum Op {
     // Level 9.
     /// What the client has done with these volumes.
     Account(Vec<(FileId, super::usage::Figures)>),
+    // Level 10.
+    /// As [`Op::Allocate`]. The new chunk at each index of `beside` gets an id in the shard of the id there, which need not
+    /// be that of a chunk.
+    AllocateBeside {
+        file: FileId,
+        lease: LeaseId,
+        first: u32,
+        count: u32,
+        placements: Vec<Placement>,
+        beside: Vec<(u32, ChunkId)>,
+    },
 }
 
 /// Servers for one new chunk.

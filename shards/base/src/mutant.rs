@@ -411,6 +411,8 @@ pub enum Mutant {
     RepeatsAreRecorded,
     /// A client names its user only to its first master.
     UserIsDeclaredOnce,
+    /// The new chunks of a clone go to the servers of its template.
+    ClonesFollowTemplate,
 }
 
 impl Mutant {

@@ -68,6 +68,8 @@ pub struct Cluster {
     pub(super) has_punched_fragments: bool,
     /// The chunk servers have no read cache, and room for all map pages. Their disks then get no other reads than for data.
     pub(super) reads_only_data: bool,
+    /// All chunk servers are on flash, so stretches are kept together. Otherwise a third is.
+    pub(super) is_all_flash: bool,
     /// Chunks of each file, by their place in it.
     chunks: Vec<Vec<ChunkId>>,
     /// What the administrator asked for and has no answer to yet.
@@ -199,6 +201,7 @@ impl Cluster {
             coded: Default::default(),
             has_punched_fragments: false,
             reads_only_data: false,
+            is_all_flash: false,
             watch: Watch::default(),
             consistency: Consistency::default(),
             jobs,
@@ -402,7 +405,7 @@ impl Cluster {
                 map_copy_path: (n % 4 == 2).then(|| format!("ssd/{shard}.maps")),
                 // Little, so that blocks wait in the journal alone.
                 overlay_bytes: 256 << 10,
-                is_flash: [Some(false), Some(true), None][n % 3],
+                is_flash: if self.is_all_flash { Some(true) } else { [Some(false), Some(true), None][n % 3] },
                 // On half of the servers, so that both ways are gone.
                 cache: (n % 2 == 0 && !self.reads_only_data).then(|| engine::cache::CacheConfig {
                     path: format!("ssd/{shard}.cache"),

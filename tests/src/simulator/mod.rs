@@ -71,6 +71,7 @@ mod space;
 mod stage;
 mod stale_copies;
 mod steady;
+mod stretches;
 mod takeover;
 mod tenants;
 mod timed_guest;
@@ -314,6 +315,7 @@ pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
     let _heap = shards::sim_heap::lease();
     shards::mutant::choose(options.mutant);
     let mut cluster = Cluster::new(plan.seed, &plan.shape, options);
+    cluster.is_all_flash = plan.seed % 13 >= 9 && plan.shape.disks == plan::DiskKind::Ssd;
     let outcome = match &plan.images {
         Some(images) => coding::play(&mut cluster, plan, images, options),
         None if options.background => background::play(&mut cluster, plan, options),

@@ -111,6 +111,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (BlameCommonStall, Quick, Scenario(super::progress::all_stall_alike), 1),
     (HoleIsDecrypted, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),
     (RetryEncryptsTwice, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),
+    (ClonesFollowTemplate, Quick, Scenario(super::stretches::clones_begin_their_own_stretches), 1),
     (DiscardSkipsShared, Quick, Scenario(super::placement::clones_are_trimmed), 1),
     (WriterKeepsGeneration, Quick, Scenario(super::keepers::guests_keep_their_disks), 1),
     (RollbackKeepsGeneration, Quick, Scenario(super::keepers::guests_keep_their_disks), 1),

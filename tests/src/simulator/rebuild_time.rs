@@ -49,6 +49,10 @@ fn filled_cluster(seed: u64, is_flash: bool) -> Result<Cluster, String> {
         cluster.world.start(cluster.cs[n].hosts[0], CsShard::new(config));
     }
     cluster.run_for(Duration::from_secs(5))?;
+    if is_flash {
+        // Each server must hold its part of the one file.
+        cluster.set_property(file, wire::property::KEEP_TOGETHER, "off")?;
+    }
     let data = Buf::from_slice(&vec![7; CHUNK_BYTES as usize]);
     for offset in (0..CHUNKS).map(|chunk| chunk * CHUNK_BYTES) {
         let data = data.clone();

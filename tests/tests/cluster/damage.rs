@@ -13,7 +13,7 @@ const SHARDS: [&str; 2] = ["shard-000", "shard-001"];
 fn cluster_with(name: &str, image: &[u8]) -> Cluster {
     let c = Cluster::new(name);
     c.up_with(&["--shards", "2", "--capacity", "1G"]);
-    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]);
     c.admin(&["set-config", "cs.scrub.period=0"]);
     write_synced(&c.mnt("image"), image);
     c.check();

@@ -24,7 +24,7 @@ fn misplaced(c: &Cluster) -> u64 {
 fn replicas_stand_in_different_racks() {
     let c = Cluster::new("racks");
     c.up_with(&["--mds", "1", "--cs", "4", "--shards", "1", "--capacity", "512M"]);
-    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]);
     let image = pattern(3, 20 << 8);
     write_synced(&c.mnt("image"), &image);
     c.wait_healthy();

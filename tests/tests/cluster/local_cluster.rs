@@ -24,7 +24,7 @@ fn a_cluster_stores_files_and_survives_kill_9() {
     assert!(fs::remove_dir(c.mnt("d")).is_err(), "not empty");
 
     // Several chunks of the smallest size, so that they lie on all shards.
-    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]);
     let image = pattern(1, 1500);
     write_synced(&c.mnt("image"), &image);
     assert!(read(&c.mnt("image")) == image, "what was read is not what was written");

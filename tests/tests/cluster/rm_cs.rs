@@ -24,7 +24,7 @@ fn status_of(c: &Cluster, cs: u64) -> String {
 fn a_chunk_server_is_drained_under_writes() {
     let c = Cluster::new("drain");
     c.up_with(&["--cs", "4", "--shards", "1", "--capacity", "512M"]);
-    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]);
     let image = pattern(1, 20 << 8);
     write_synced(&c.mnt("image"), &image);
     assert!(replicas_on(&c, 2) > 0);
@@ -85,7 +85,7 @@ fn a_chunk_server_is_drained_under_writes() {
 fn removals_are_cancelled_forced_and_refused() {
     let c = Cluster::new("rm-cs");
     c.up_with(&["--mds", "1", "--cs", "5", "--shards", "1", "--capacity", "512M"]);
-    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]);
     let image = pattern(2, 60 << 8);
     write_synced(&c.mnt("image"), &image);
 

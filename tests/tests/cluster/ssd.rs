@@ -158,7 +158,7 @@ fn cache(c: &Cluster, name: &str) -> u64 {
 fn a_read_cache_answers_what_is_read_again_also_after_a_kill_and_may_vanish() {
     let c = alone("read-cache");
     let (file, ssd) = (c.mnt("image"), c.dir.path("ssd"));
-    c.admin(&["set-attr", "/", "chunk-size=1M"]); // Chunks on both shards.
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]); // Chunks on both shards.
     let image = pattern(9, 2048); // 8 MiB
     write_synced(&file, &image);
     c.down();

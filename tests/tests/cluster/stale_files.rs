@@ -58,7 +58,7 @@ fn survive(name: &str, fault: Fault) -> Fate {
     c.up_with(&["--mds", "1", "--shards", "1", "--capacity", "512M", "--journal-size", "8M"]);
     c.tolerate_silence();
     // With so many chunks, the server is the primary of some and a secondary of others.
-    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    c.admin(&["set-attr", "/", "chunk-size=1M", "keep-together=off"]);
     let mut image = pattern(1, 12 * 256);
     image.chunks_mut(MIB).for_each(|chunk| chunk[MIB / 2..].fill(0));
     write_synced(&c.mnt("image"), &[]);

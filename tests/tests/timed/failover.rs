@@ -104,7 +104,7 @@ fn chunk_servers_end_on_request_while_they_fill_others() {
     for setting in ["mds.wd.offline_tout=1000", "mds.repl.max_rate=1"] {
         c.admin(&["set-config", setting]);
     }
-    c.admin(&["set-attr", "/", "chunk-size=4M"]);
+    c.admin(&["set-attr", "/", "chunk-size=4M", "keep-together=off"]);
     let bytes = pattern(1, 128 << 8);
     write_synced(&c.mnt("f"), &bytes);
     c.wait_healthy();

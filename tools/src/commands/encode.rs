@@ -251,7 +251,7 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
         _ => first.obstacle().unwrap_or_else(|| "'check' and 'get-event' show why".into()),
     };
     Err(format!(
-        "{chunks} can't be converted, the first in {}; all others are done. {why}. Mend that, and run encode again",
+        "{chunks} can't be converted, the first in {}; all others are done. {why}. Fix that, and run encode again",
         first.path
     ))
 }

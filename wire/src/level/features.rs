@@ -43,6 +43,7 @@ features! {
     L10 ThriftyCoding "a change of code without replicas, a thaw that keeps sharing, and a rebase on a full server";
     L10 RunningTime "logging the running time";
     L10 MirrorGuards "keeping a mirror's earlier rounds, and noting that both its sides are promoted";
+    L10 Stretches "keeping a file's chunks together";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

@@ -1,6 +1,7 @@
 //! Places for new chunks, and what a client is told when there are none.
 
 use super::placement::{self, CsView, Pool};
+use super::stretches::{BegunStretches, Choice, Stretch};
 use crate::master::clients::sessions::Sessions;
 use crate::master::cluster::events::{COMPLAIN_AGAIN, Events};
 use crate::master::servers::registry::CsRegistry;
@@ -9,39 +10,68 @@ use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Liveness, Op, Placement, config, queries, room_of};
 use wire::attribute::Policy;
 use wire::mds_api::Severity;
-use wire::{ClientId, CsId, FileId, Status};
+use wire::{ChunkId, ClientId, CsId, FileId, LeaseId, Status};
 
-/// Chooses servers for each of the chunks. `None` if too few are available.
+/// The places of new chunks.
+#[derive(Default)]
+pub struct Places {
+    pub placements: Vec<Placement>,
+    /// As in [`Op::AllocateBeside`].
+    beside: Vec<(u32, ChunkId)>,
+}
+
+impl Places {
+    pub fn into_op(self, file: FileId, lease: LeaseId, first: u32, count: u32) -> Op {
+        let Places { placements, beside } = self;
+        match beside.is_empty() {
+            true => Op::Allocate { file, lease, first, count, placements },
+            false => Op::AllocateBeside { file, lease, first, count, placements, beside },
+        }
+    }
+}
+
+/// Chooses servers for each of the chunks. `None` if too few are available. For the first chunks of new files, `file` is
+/// their directory.
 pub fn place(
     topology: &mut Topology,
     registry: &mut CsRegistry,
+    begun: &mut BegunStretches,
     sessions: &Sessions,
-    writer: ClientId,
-    file: FileId,
+    (writer, file): (ClientId, FileId),
     missing: &[u32],
     cx: &mut Context<'_>,
-) -> Option<Vec<Placement>> {
-    let policy = cx.state.namespace().policy(file).unwrap_or_else(|_| cx.state.namespace().root_policy());
+) -> Option<Places> {
+    let state = cx.state;
+    let policy = state.namespace().policy(file).unwrap_or_else(|_| state.namespace().root_policy());
     let counts = (usize::from(policy.normal), usize::from(policy.minimum));
     topology.catch_up(registry.servers(cx));
-    let host = cx.state.leases().host_of(writer);
-    let place_one = |&index: &u32| {
-        let near = topology.on_host(host);
-        let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
-        let placed = placed.or_else(|| place_on_last_resorts(topology.pool(), registry, &policy, cx))?;
-        let mut replicas = complete_domains(placed, topology.pool(), registry, &policy, cx)?;
-        placement::claims::trim_duplicates(&mut replicas, &policy, topology.pool());
+    let host = state.leases().host_of(writer);
+    let mut places = Places::default();
+    let mut last_home = None;
+    for &index in missing {
+        let (pool, near) = (topology.pool(), topology.on_host(host));
+        let placed = pool.place(&policy, counts, near, &|_| true, &mut || cx.io.random());
+        let placed = placed.or_else(|| place_on_last_resorts(pool, registry, &policy, cx))?;
+        let mut replicas = complete_domains(placed, pool, registry, &policy, cx)?;
+        if let Some(stretch) = Stretch::at(file, index, &replicas, &policy, pool, state) {
+            let choice = Choice { stretch, usual: &replicas, policy: &policy, near, pool, registry, state };
+            let home = choice.make(last_home.take(), begun, &mut || cx.io.random());
+            places.beside.extend(home.beside.map(|other| (index, other)));
+            replicas.clone_from(&home.servers);
+            last_home = Some(home);
+        }
+        placement::claims::trim_duplicates(&mut replicas, &policy, pool);
         let room = topology.room_of(sessions.named_room(writer), host);
         if room.is_some() || policy.is_capped() {
-            order_by_room(&mut replicas, room, topology.pool());
+            order_by_room(&mut replicas, room, pool);
         }
         for cs in &replicas {
             topology.add_load(*cs);
             registry.given(*cs);
         }
-        Some(Placement { index, replicas })
-    };
-    missing.iter().map(place_one).collect()
+        places.placements.push(Placement { index, replicas });
+    }
+    Some(places)
 }
 
 /// Lets the writer's room lead, or else the primary's. The other rooms follow one by one, so that a chain enters each once.

@@ -21,4 +21,5 @@ pub mod scan_budget;
 pub mod scheduler;
 pub mod sets;
 pub mod sizes;
+pub mod stretches;
 pub mod work;

@@ -16,7 +16,7 @@ mod pool;
 pub use bases::BasePolicy;
 pub use claims::{Claim, Missing};
 pub use copysets::{RingPosition, has_copysets};
-pub use pool::{Availability, Pool, Random};
+pub use pool::{Availability, Pool, Random, TierSpace};
 
 use crate::state::queries;
 use shards::mutant::{Mutant, on};
@@ -39,6 +39,8 @@ pub struct CsView {
     /// room.row.rack, or empty.
     pub location: String,
     pub tier: u8,
+    /// As the server has told this master.
+    pub is_flash: bool,
     pub free_bytes: u64,
     pub total_bytes: u64,
     /// New replicas leave this much free, for the growth of those that are there.

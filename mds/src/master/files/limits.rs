@@ -212,7 +212,9 @@ impl LimitWatch {
     pub fn admit(&self, op: &Op, state: &State) -> Result<Option<Growth>, Refusal> {
         match op {
             // Without placements it only forks a chunk that a clone or snapshot shares: that is an overwrite.
-            Op::Allocate { file, placements, .. } if !placements.is_empty() => {
+            Op::Allocate { file, placements, .. } | Op::AllocateBeside { file, placements, .. }
+                if !placements.is_empty() =>
+            {
                 self.fit(*file, None, state, || {
                     let chunk_bytes = state.attr(*file).map_or(0, |attr| u64::from(attr.chunk_bytes));
                     let last =

@@ -5,7 +5,9 @@ use crate::state::{Refusal, State, queries};
 use wire::attribute::Attribute;
 use wire::coding::MAX_CODED_CHUNK_BYTES;
 use wire::mds_api::{MAX_SNAPSHOTS, MdsRequest, PosixChange, SnapshotRequest, TrashRequest};
-use wire::property::{COMPRESSION, ENCODING, KNOWN, PARITY_TIER, PropertyRequest, TRASH, known};
+use wire::property::{
+    COMPRESSION, ENCODING, KEEP_TOGETHER, KNOWN, PARITY_TIER, PropertyRequest, TRASH, known,
+};
 use wire::schedule::{SNAPSHOT_SCHEDULE, rules};
 use wire::{FileId, Status};
 
@@ -28,6 +30,7 @@ pub fn check(request: &MdsRequest, state: &State) -> Result<(), Refusal> {
                 if name == ENCODING
                     || name == COMPRESSION
                     || name == PARITY_TIER
+                    || name == KEEP_TOGETHER
                     || name == health::UNCONFIRMED_REPLICAS
                     || known(name).is_some_and(|known| known.restrains) =>
             {

@@ -20,7 +20,7 @@ use shards::{BLOCK_BYTES, ConnId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-use wire::cs_api::{ChunkSet, LatencyStat, Load, Space};
+use wire::cs_api::{ChunkSet, FLASH_FLAG, LatencyStat, Load, Space};
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::CsInfo;
 use wire::{ChunkId, CsId, ShardIndex, shard_of};
@@ -592,6 +592,7 @@ impl CsRegistry {
             host_id: record.host_id,
             location: record.location.clone(),
             tier: record.tier,
+            is_flash: self.servers.get(&cs).is_some_and(|server| server.flags.contains(FLASH_FLAG)),
             free_bytes: space.free_bytes,
             total_bytes: space.total_bytes,
             margin_bytes: 0, // A setting, which the caller knows.
@@ -609,6 +610,12 @@ impl CsRegistry {
     /// Space of the CS: the sum of its shards' parts.
     pub fn space(&self, cs: CsId) -> Space {
         self.servers.get(&cs).iter().flat_map(|s| s.spaces.values()).copied().sum()
+    }
+
+    /// The part of the shard that owns `chunk`, and the number of shards. `None` unless there are several.
+    pub fn shard_space(&self, cs: CsId, chunk: ChunkId) -> Option<(Space, u16)> {
+        let server = self.servers.get(&cs).filter(|server| server.shard_count > 1)?;
+        Some((*server.spaces.get(&shard_of(chunk, server.shard_count))?, server.shard_count))
     }
 
     /// How much of the space that is not free holds no chunks, but other programs' files.

@@ -111,6 +111,7 @@ stored_levels! {
         L7: Owner(inner), Tenant(inner), Admin(inner), Rewrap;
         L8: ReturnChunks, Attachment;
         L9: Account;
+        L10: AllocateBeside;
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,

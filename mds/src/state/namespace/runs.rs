@@ -22,7 +22,7 @@ impl Run {
         ChunkId(self.chunk.0 + u64::from(index - self.first))
     }
 
-    fn iter(self, from: u64, to: u64) -> impl Iterator<Item = (u32, ChunkId)> {
+    fn iter(self, from: u64, to: u64) -> impl DoubleEndedIterator<Item = (u32, ChunkId)> {
         let from = from.max(u64::from(self.first));
         (from..to.min(self.end())).map(move |index| (index as u32, self.chunk_at(index as u32)))
     }
@@ -160,6 +160,12 @@ impl Runs {
         let (from, to) = (u64::from(first), u64::from(first) + u64::from(count));
         let runs = self.all()[self.at(first)..].iter();
         runs.take_while(move |run| u64::from(run.first) < to).flat_map(move |run| run.iter(from, to))
+    }
+
+    /// The chunks before `index`, the nearest first.
+    pub fn before(&self, index: u32) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
+        let runs = &self.all()[..self.all().partition_point(|run| run.first < index)];
+        runs.iter().rev().flat_map(move |run| run.iter(0, index.into()).rev())
     }
 
     pub fn chunks(&self) -> impl Iterator<Item = ChunkId> + '_ {
@@ -315,6 +321,7 @@ mod tests {
                 for first in [0, index, index + 1, 70] {
                     let held: Vec<_> = model.range(first..first + count).map(|(i, c)| (*i, *c)).collect();
                     prop_assert_eq!(runs.range(first, count).collect::<Vec<_>>(), held);
+                    prop_assert!(runs.before(first).eq(model.range(..first).rev().map(|(i, c)| (*i, *c))));
                     prop_assert_eq!(runs.contains(first), model.contains_key(&first));
                 }
             }

@@ -12,16 +12,19 @@ use crate::state::namespace::Body;
 use crate::state::queries::{chunk_map, is_written, lack_domains, missing_chunks};
 use std::collections::BTreeMap;
 use wire::mds_api::MdsReply;
-use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
+use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status, shard_of};
+
+/// A new chunk skips about as many ids, and sparse ids cost memory. Never change it: it decides what a log entry does.
+const MAX_COMMON_SHARDS: u16 = 240;
 
 pub(in crate::state) fn allocate(
     tables: &mut Tables,
     client: ClientId,
     file: FileId,
     lease: LeaseId,
-    first: u32,
-    count: u32,
+    (first, count): (u32, u32),
     placements: &[Placement],
+    beside: &[(u32, ChunkId)],
 ) -> Result<Vec<ChunkView>, Refusal> {
     let missing = missing_chunks(tables.namespace, tables.leases, client, file, lease, first, count)?;
     let policy = tables.namespace.policy(file)?;
@@ -38,7 +41,11 @@ pub(in crate::state) fn allocate(
         // Or the file was truncated in between: the client asks again.
         return refuse(Status::Busy, format!("chunk {index} of file {file} vanished meanwhile"));
     }
+    let beside: BTreeMap<u32, ChunkId> = beside.iter().copied().collect();
     for index in missing {
+        if let Some(other) = beside.get(&index) {
+            skip_to_shard_of(tables.chunks, tables.cluster, *other, &placed[&index]);
+        }
         let chunk = tables.chunks.take_ids(1);
         let replicas = Replicas::in_sync(&placed[&index]);
         tables.chunks.insert(chunk, ChunkRecord { file, index, epoch: Epoch(1), replicas });
@@ -48,6 +55,20 @@ pub(in crate::state) fn allocate(
     }
     begin_fork(tables, file, first);
     chunk_map(tables.namespace, tables.chunks, tables.snapshots, file, first, count)
+}
+
+/// Skips ids until the next one is in the same shard as `other` on these servers. A server is left out if too few ids
+/// would suit it too, so the primary, which is first, counts most.
+fn skip_to_shard_of(chunks: &mut Chunks, cluster: &Cluster, other: ChunkId, servers: &[CsId]) {
+    let mut counts = servers.iter().filter_map(|cs| cluster.cs(*cs)).map(|record| record.shards.max(1));
+    let of_primary = counts.next().unwrap_or(1);
+    let common = counts.fold(of_primary, |known, shards| {
+        let mut multiples = (known..=MAX_COMMON_SHARDS).step_by(known.into());
+        multiples.find(|multiple| multiple % shards == 0).unwrap_or(known)
+    });
+    let mut ids = chunks.next_id().0..u64::MAX;
+    let id = ids.find(|id| shard_of(ChunkId(*id), common) == shard_of(other, common));
+    chunks.skip_ids_below(id.expect("each shard has ids"));
 }
 
 /// Removes chunks from a file. Those that no other file shares are deleted.

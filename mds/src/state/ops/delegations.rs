@@ -37,7 +37,7 @@ pub(in crate::state) fn delegate(
         if !replicas.is_empty() {
             let placement = Placement { index: 0, replicas: replicas.clone() };
             // Fails if its servers have gone since they were chosen: the client gives such a file back.
-            let _ = allocate(tables, client, file, lease, 0, 1, &[placement]);
+            let _ = allocate(tables, client, file, lease, (0, 1), &[placement], &[]);
         }
     }
     let directory = tables.namespace.attr(directory)?;

@@ -82,7 +82,7 @@ pub(in crate::state) fn create_file(
         if !first.is_empty() {
             let placement = Placement { index: 0, replicas: first.to_vec() };
             // Fails if its servers have gone since they were chosen: the first write asks again.
-            let _ = allocate(tables, client, file, lease, 0, 1, &[placement]);
+            let _ = allocate(tables, client, file, lease, (0, 1), &[placement], &[]);
         }
         Some(lease)
     } else {

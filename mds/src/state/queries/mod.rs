@@ -27,6 +27,7 @@ mod rights;
 mod snapshot_list;
 mod snapshots;
 pub(crate) mod space;
+mod stretches;
 mod tenants;
 mod trash;
 mod views;
@@ -102,6 +103,7 @@ pub(crate) use snapshots::{
     against_snapshot, changed_by, check_frozen, check_new_snapshot, check_rollback, check_snapshot_now,
     is_live_within, query_snapshots, reaches_into, snapshots_need_step, unshared_chunks,
 };
+pub(crate) use stretches::{holders_of, is_own_chunk, neighbours_within, stretch_bytes};
 pub(super) use tenants::{RATES, Restraints, is_tighter, marker, own_or_saved, restraints_of};
 pub(crate) use tenants::{administrators_property, attribute_against_move};
 pub(crate) use trash::{may_keep_in_trash, path_in_trash};

@@ -197,6 +197,8 @@ fn ops() -> Vec<Op> {
     ops.push(Op::ReturnChunks { file, lease: LeaseId(5), chunks: vec![(6, ChunkId(7)); 2] });
     ops.extend(super::owners::samples_of_level_8());
     ops.push(Op::Account(vec![(file, figures())]));
+    let (placements, beside) = (vec![Placement { index: 9, replicas: vec![CsId(10)] }], vec![(9, ChunkId(11))]);
+    ops.push(Op::AllocateBeside { file, lease: LeaseId(5), first: 7, count: 8, placements, beside });
     ops
 }
 
@@ -392,7 +394,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Admin
         | Rewrap
         | ReturnChunks
-        | Attachment | Account
+        | Attachment | Account | AllocateBeside
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt

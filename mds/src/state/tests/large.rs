@@ -21,8 +21,16 @@ impl Bench {
         let lease = self.state.namespace().leases_of_file(file)[0].id;
         for &index in indexes {
             let placements = [Placement { index, replicas: SERVERS.to_vec() }];
-            ops::allocate(&mut self.state.tables(&mut Vec::new()), ME, file, lease, index, 1, &placements)
-                .unwrap();
+            ops::allocate(
+                &mut self.state.tables(&mut Vec::new()),
+                ME,
+                file,
+                lease,
+                (index, 1),
+                &placements,
+                &[],
+            )
+            .unwrap();
             // No two are a run.
             self.state.chunks.take_ids(1);
         }

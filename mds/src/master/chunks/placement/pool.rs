@@ -60,6 +60,15 @@ struct Tier {
     /// Of the candidates.
     free_bytes: u64,
     total_bytes: u64,
+    on_flash: usize,
+}
+
+/// Of the servers of a tier that may take new chunks.
+#[derive(Clone, Copy)]
+pub struct TierSpace {
+    pub servers: usize,
+    pub free_bytes: u64,
+    pub total_bytes: u64,
 }
 
 /// The chunks that have the same copysets. Without a tier, they are on any.
@@ -244,6 +253,14 @@ impl Pool {
         self.tiers.get(&tier).is_some_and(|tier| !tier.candidates.is_empty())
     }
 
+    /// `None` unless most of the tier's candidates are on flash.
+    pub fn flash_space(&self, tier: u8) -> Option<TierSpace> {
+        let Tier { candidates, free_bytes, total_bytes, on_flash, .. } = self.tiers.get(&tier)?;
+        let space =
+            TierSpace { servers: candidates.len(), free_bytes: *free_bytes, total_bytes: *total_bytes };
+        (2 * on_flash > space.servers).then_some(space)
+    }
+
     /// Adds a server, or replaces what is known of it.
     pub fn update(&mut self, mut view: CsView, availability: Availability) {
         let is_member = |view: &CsView, availability| !view.leaving && availability != Availability::Gone;
@@ -269,6 +286,7 @@ impl Pool {
             tier.candidates.insert(at, view.cs);
             tier.free_bytes += view.free_bytes;
             tier.total_bytes += view.total_bytes;
+            tier.on_flash += usize::from(view.is_flash);
         }
         self.servers.insert(view.cs, view);
     }
@@ -288,6 +306,7 @@ impl Pool {
             tier.candidates.remove(at);
             tier.free_bytes -= view.free_bytes;
             tier.total_bytes -= view.total_bytes;
+            tier.on_flash -= usize::from(view.is_flash);
         }
         Some(view)
     }
@@ -443,6 +462,11 @@ impl Pool {
             }
             (None, None) => self.choose(policy, (count, least), &[], accepts, random),
         }
+    }
+
+    /// Whether new chunks are meant to get their primary among these servers of the writer's host.
+    pub fn prefers(&self, policy: &Policy, near: &[CsId]) -> bool {
+        self.choose_near(policy, near, &mut || 0).is_some()
     }
 
     /// A server on the writer's host: the writer then reads the chunk, and reaches its primary, without the network. None

@@ -26,6 +26,7 @@ use super::spread::room_for_branches;
 use crate::master::chunks::placement::has_copysets;
 use crate::master::chunks::scheduler::Priority;
 use crate::master::chunks::sizes::{Cost, Size, fragment_bytes};
+use crate::master::chunks::stretches;
 use crate::state::{ChunkView, Stage, State};
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -271,11 +272,6 @@ impl Balance {
         let others = emptiest.iter().filter(|_| goes_anywhere);
         let mut targets: Vec<(CsId, Level)> =
             neighbours.iter().chain(others).filter_map(|cs| Some((*cs, planner.levels.get(*cs)?))).collect();
-        targets.sort_by(|a, b| {
-            let key =
-                |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
-            key(a).cmp(&key(b)).then(a.1.most_share().total_cmp(&b.1.most_share()))
-        });
         let mean = planner.levels.mean(source.tier);
         let lowest = planner.levels.get(emptiest[0]).map_or(0.0, |level| level.most_share());
         let is_overfull = source.least_share()
@@ -285,6 +281,18 @@ impl Balance {
             Purpose::Shed | Purpose::Even => true,
             Purpose::Feed => target.most_share() < underfull_below,
             Purpose::Level => is_overfull || copysets.is_none(),
+        });
+        // A server with a part of the chunk's stretch goes first among those that are about equally full.
+        let homes =
+            (targets.len() > 1).then(|| stretches::completions(&view, &rest, world.pool, world.state));
+        let home = homes.and_then(|mut homes| homes.next());
+        let share = |(cs, level): &(CsId, Level)| {
+            level.most_share() - if home == Some(*cs) { STOP_AT * world.balance_margin } else { 0.0 }
+        };
+        targets.sort_by(|a, b| {
+            let key =
+                |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
+            key(a).cmp(&key(b)).then(share(a).total_cmp(&share(b)))
         });
         let offer = |to: CsId, target: Level| Offer {
             source,

@@ -13,6 +13,7 @@
 use super::World;
 use crate::master::chunks::placement::{self, CsView};
 use crate::master::chunks::scheduler::{Priority, Source};
+use crate::master::chunks::stretches;
 use crate::master::chunks::work::{Urgency, WorkTable};
 use crate::state::{ChunkView, Liveness, State, queries};
 use std::collections::BTreeMap;
@@ -122,7 +123,8 @@ pub fn branches(members: impl Iterator<Item = ChunkId>, state: &State) -> Vec<Ve
     members.split_inclusive(|chunk| queries::is_writable(state, *chunk)).map(<[ChunkId]>::to_vec).collect()
 }
 
-/// A server that holds a related clone and is as good a place as `chosen`, or else `chosen`.
+/// A server that is as good a place as `chosen`, and holds a related clone or else a part of the chunk's stretch. Otherwise
+/// `chosen`.
 pub fn place(
     view: &ChunkView,
     chosen: CsId,
@@ -153,6 +155,8 @@ pub fn place(
     let homes = view.primary().into_iter().flat_map(|primary| {
         queries::homes_of_related_clones(world.state, view.chunk, primary).chain(homes_of_first(primary))
     });
+    let rest: Vec<CsId> = beside.iter().map(|server| server.cs).collect();
+    let homes = homes.chain(stretches::completions(view, &rest, world.pool, world.state));
     let mut homes =
         homes.filter(|home| view.role_of(*home).is_none()).filter_map(|home| world.servers.get(&home));
     homes.find(|home| is_as_good(home)).map_or(chosen, |home| home.cs)

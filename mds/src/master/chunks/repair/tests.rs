@@ -12,6 +12,7 @@ mod rooms;
 mod senders;
 mod sizes;
 mod space;
+mod stretches;
 
 use super::*;
 use crate::master::chunks::placement::{self, CsView, Deviation, Pool};
@@ -48,6 +49,8 @@ pub struct Bench {
     pub may_place: bool,
     pub pool: Pool,
     pub max_forks: usize,
+    /// Of the servers that connect from now on.
+    flags: String,
     /// Of a chunk with related clones: the bytes that they have in common, once on each server.
     pub common_bytes: u64,
     /// Writes a second to each chunk of a file that is open.
@@ -103,6 +106,7 @@ impl Bench {
             may_place: true,
             pool: Pool::default(),
             max_forks: 0,
+            flags: String::new(),
             common_bytes: 0,
             writes_per_s: 0,
             writes: BTreeMap::new(),
@@ -174,7 +178,7 @@ impl Bench {
             addr: SocketAddr::from(([10, 0, 0, 1], 4000 + cs.0 as u16)),
             incarnation: self.now.0,
             space: self.space(cs),
-            flags: String::new(),
+            flags: self.flags.clone(),
         };
         self.registry.register(ConnId(cs.0.into()), &registration, self.now).unwrap();
         self.repair.look_at_server(cs, &self.state);

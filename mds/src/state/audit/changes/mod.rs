@@ -34,6 +34,7 @@ pub fn may_be_recorded(command: &Command) -> bool {
                 | Op::Release { .. }
                 | Op::Extend { .. }
                 | Op::Allocate { .. }
+                | Op::AllocateBeside { .. }
                 | Op::Settle { .. }
                 | Op::Delegate { .. }
                 | Op::Share { .. }
@@ -138,6 +139,7 @@ fn of_op(state: &State, op: &Op, is_of_session: bool, author: &Author) -> Vec<Ch
         | Op::Release { .. }
         | Op::Extend { .. }
         | Op::Allocate { .. }
+        | Op::AllocateBeside { .. }
         | Op::ReturnChunks { .. }
         | Op::Settle { .. }
         | Op::Delegate { .. }
