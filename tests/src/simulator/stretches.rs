@@ -127,6 +127,8 @@ pub fn stretches_stay_together(seed: u64) -> Result<(), String> {
 pub fn clones_begin_their_own_stretches(seed: u64) -> Result<(), String> {
     const CLONES: usize = 6;
     const COMMON: u32 = 4;
+    // Behind the chunks that the template's writer has allocated ahead.
+    const OWN: Range<u32> = STRETCH / 2..STRETCH;
     let cluster = &mut cluster_of(seed, 6, true)?;
     let template = thin_disk(cluster, "template")?;
     write_at_once(cluster, template, 0..COMMON)?;
@@ -135,8 +137,8 @@ pub fn clones_begin_their_own_stretches(seed: u64) -> Result<(), String> {
     for n in 0..CLONES {
         let clone = cluster.open_clone(template, &format!("vm{n}"))?;
         write_at_once(cluster, clone, COMMON - 1..COMMON)?;
-        write_at_once(cluster, clone, (COMMON..STRETCH).step_by(7))?;
-        homes.insert(only_home(cluster, clone, COMMON..STRETCH)?);
+        write_at_once(cluster, clone, OWN.step_by(5))?;
+        homes.insert(only_home(cluster, clone, OWN)?);
     }
     if homes.len() > CLONES / 2 { Ok(()) } else { Err(format!("{CLONES} clones write to {homes:?}")) }
 }
