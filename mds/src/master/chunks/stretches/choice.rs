@@ -10,9 +10,10 @@ use wire::{ChunkId, CsId, FileId};
 
 /// Chunks on each side of a new one whose places are tried.
 const NEIGHBOURS: usize = 8;
-/// Sets and shards among which a stretch begins on the emptiest. With one, as few and large pieces as stretches would
-/// fill the servers unevenly.
-const DRAWS: usize = 4;
+/// Sets among which a stretch begins on the emptiest. With one, chance alone would fill the servers very unevenly.
+const SET_DRAWS: usize = 8;
+/// The same for shards. Their counts come with heartbeats, so with more draws a burst would go to one shard.
+const SHARD_DRAWS: usize = 4;
 /// Levels count as equal within this part of the margin.
 const EQUAL_WITHIN: f64 = 0.2;
 /// Takes the place of `mds.balance.margin` where nothing is balanced.
@@ -31,6 +32,8 @@ pub struct Home {
     pub servers: Vec<CsId>,
     /// An id in their shard. `None` if any will do.
     pub beside: Option<ChunkId>,
+    /// How far its fullest server was above the mean when it was chosen, or 0. A luckier draw is no reason to leave it.
+    accepted_excess: f64,
 }
 
 /// A file, and the first index of the stretch.
@@ -77,7 +80,9 @@ impl Choice<'_> {
         let (file, state) = (self.stretch.file, self.state);
         let key = (file, *self.stretch.indexes.start());
         if state.namespace().is_directory(file) {
-            return Home { key, servers: self.emptiest_set(random), beside: None };
+            // Files that are made many at a time are mostly small, and not worth the draws.
+            let servers = if last.is_some() { self.usual.to_vec() } else { self.emptiest_set(random) };
+            return Home { key, servers, beside: None, accepted_excess: 0.0 };
         }
         // What a clone has from its template says nothing: all clones would go there.
         let own = self.stretch.neighbours(NEIGHBOURS, state);
@@ -86,6 +91,7 @@ impl Choice<'_> {
             key,
             servers: queries::holders_of(state, chunk).collect(),
             beside: Some(chunk),
+            accepted_excess: 0.0,
         });
         let known = last.filter(|home| home.key == key).into_iter().chain(of_neighbours);
         let known = known.chain(begun.get(key).cloned()).filter_map(|home| self.fit(home));
@@ -94,14 +100,16 @@ impl Choice<'_> {
         for home in known {
             // In hosts of unequal size, every set may have a server above the mean.
             let limit = self.fullest(&home.servers) - self.margin() / 2.0;
-            if limit <= 0.0
+            if limit <= home.accepted_excess
                 || limit <= self.fullest(emptiest.get_or_insert_with(|| self.emptiest_set(random)))
             {
                 return home;
             }
         }
         let servers = emptiest.unwrap_or_else(|| self.emptiest_set(random));
-        let home = Home { key, beside: self.emptiest_shard(&servers, random), servers };
+        let (beside, accepted_excess) =
+            (self.emptiest_shard(&servers, random), self.fullest(&servers).max(0.0));
+        let home = Home { key, servers, beside, accepted_excess };
         begun.insert(home.clone());
         home
     }
@@ -173,7 +181,7 @@ impl Choice<'_> {
     /// Among equally full sets, the number of replicas tells what thin chunks will take.
     fn emptiest_set(&self, random: Random) -> Vec<CsId> {
         let count = self.usual.len();
-        let draws = if self.stretch.tier.servers > count { DRAWS } else { 1 };
+        let draws = if self.stretch.tier.servers > count { SET_DRAWS } else { 1 };
         let others = (1..draws)
             .filter_map(|_| self.pool.place(self.policy, (count, count), self.near, &|_| true, random));
         let fill = |set: &Vec<CsId>| {
@@ -194,6 +202,9 @@ impl Choice<'_> {
             let shards = set.iter().filter_map(|cs| self.registry.shard_space(*cs, *other));
             shards.map(|(space, _)| space.chunks).sum::<u64>()
         };
-        (0..DRAWS).map(|_| ChunkId(random())).min_by_key(chunks).filter(|other| self.has_shards(set, *other))
+        (0..SHARD_DRAWS)
+            .map(|_| ChunkId(random()))
+            .min_by_key(chunks)
+            .filter(|other| self.has_shards(set, *other))
     }
 }

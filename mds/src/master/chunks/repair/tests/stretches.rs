@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::master::chunks::stretches::{BegunStretches, Choice, Stretch};
+use crate::state::SetProperty;
 use wire::cs_api::FLASH_FLAG;
+use wire::property::{DEFAULT_KEEP_TOGETHER_BYTES, KEEP_TOGETHER};
 
 const CHUNK_BYTES: u64 = 64 << 20;
 /// The chunks in half a margin of a server of 100 GB, as a power of two.
@@ -113,11 +115,13 @@ fn stretches_wait_for_their_feature_level() {
     assert!(distinct(b.grow(file, 0..STRETCH, &[])) > STRETCH / 2);
 }
 
-#[test]
-fn a_rebuild_keeps_most_of_a_stretch_together_and_uses_many_disks() {
+/// Rebuilds a server under this `keep-together`. Returns the part of its chunks that is with most of their stretch, and the time.
+fn rebuilt_together(stretch_bytes: u64) -> (f64, Duration) {
     let (mut b, cs) = on_flash(Bench::new(), 12);
     (b.balance_margin, b.are_counted) = (0.0, false);
     let file = b.stretched_disk(80);
+    let (name, value) = (KEEP_TOGETHER.into(), Some(stretch_bytes.to_string()));
+    b.ask(Op::SetProperty(Box::new(SetProperty { file, name, value, recursive: false })));
     let sets = |b: &Bench| -> Vec<BTreeSet<CsId>> {
         b.state.chunks_of(file, 0).map(|view| view.in_sync().collect()).collect()
     };
@@ -132,6 +136,13 @@ fn a_rebuild_keeps_most_of_a_stretch_together_and_uses_many_disks() {
     }
     println!("{together} of {copied} in {:?}, from {senders} to {:?}", b.now.since(began), b.copies_to);
     assert_eq!(b.copies(), copied as u64, "nothing else moves");
-    assert!(2 * together > copied, "{together} of {copied} chunks are with most of their stretch");
     assert!(senders >= 8 && b.copies_to.len() >= 8, "from {senders} disks to {:?}", b.copies_to);
+    (together as f64 / copied as f64, b.now.since(began))
+}
+
+#[test]
+fn a_rebuild_keeps_most_of_a_stretch_together_and_uses_many_disks() {
+    let [(on, took), (off, usual)] = [DEFAULT_KEEP_TOGETHER_BYTES, 0].map(rebuilt_together);
+    assert!(on > 0.5 && off < 0.5, "{on:.2} stay together, and {off:.2} without stretches");
+    assert!(took <= usual.mul_f64(1.3), "{took:?}, and {usual:?} without stretches");
 }
