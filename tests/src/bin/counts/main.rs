@@ -80,19 +80,13 @@ impl Rig<'_> {
 
     fn start_servers(&self) -> [Running; 3] {
         let cluster = &self.cluster;
-        cluster.up_with(&[
-            "--no-encrypt",
-            "--mds",
-            "1",
-            "--cs",
-            "3",
-            "--shards",
-            "1",
-            "--capacity",
-            "4G",
-            "--journal-size",
-            "256M",
-        ]);
+        let mut options =
+            vec!["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "4G", "--journal-size", "256M"];
+        // Release 0.9 lacks the option, and does not encrypt by default.
+        options.extend(
+            cluster.ok(&["local", "up", "--help"]).contains("--no-encrypt").then_some("--no-encrypt"),
+        );
+        cluster.up_with(&options);
         cluster.admin(&["set-config", "cs.scrub.period=0"]);
         for name in SERVERS {
             let pid = cluster.pid(name);

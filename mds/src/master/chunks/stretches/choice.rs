@@ -100,7 +100,8 @@ impl Choice<'_> {
         for home in known {
             // In hosts of unequal size, every set may have a server above the mean.
             let limit = self.fullest(&home.servers) - self.margin() / 2.0;
-            if limit <= home.accepted_excess
+            if self.stretch.margin.is_none()
+                || limit <= home.accepted_excess
                 || limit <= self.fullest(emptiest.get_or_insert_with(|| self.emptiest_set(random)))
             {
                 return home;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::master::chunks::stretches::{BegunStretches, Choice, Stretch};
-use crate::state::SetProperty;
+use crate::state::{SetProperty, config};
 use wire::cs_api::FLASH_FLAG;
 use wire::property::{DEFAULT_KEEP_TOGETHER_BYTES, KEEP_TOGETHER};
 
@@ -92,6 +92,19 @@ fn a_stretch_leaves_a_server_that_is_down_or_too_full() {
         let new = b.grow(file, 4..STRETCH, &[]);
         assert!(!new[0].contains(&old[1]) && distinct(new.clone()) == 1, "{new:?} after {old:?}");
     }
+}
+
+#[test]
+fn a_stretch_stays_on_servers_that_are_fuller_than_others_if_nothing_is_balanced() {
+    let (mut b, _) = on_flash(Bench::new(), 12);
+    b.ask(Op::SetConfig { key: config::BALANCE_MARGIN_PERCENT.into(), value: "0".into() });
+    let file = b.file("disk", &[]);
+    let mut sets = Vec::new();
+    for first in (0..10).map(|nth| nth * STRETCH) {
+        sets.extend(b.grow(file, first..first + STRETCH, &[]));
+        b.report_space();
+    }
+    assert_eq!(distinct(sets), 1);
 }
 
 #[test]
