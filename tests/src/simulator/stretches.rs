@@ -101,6 +101,14 @@ pub fn stretches_stay_together(seed: u64) -> Result<(), String> {
     if !is_all_flash {
         return check_spread(cluster, file);
     }
+    // It may become a template, whose clones would all write to its shards.
+    let usual = thin_disk(cluster, "usual")?;
+    write_at_once(cluster, usual, 0..STRETCH)?;
+    match &Vec::from_iter(homes(cluster, usual, 0..STRETCH)?)[..] {
+        [(one, _), (other, _)] if one == other => {}
+        homes => return Err(format!("without keep-together, a stretch is on {homes:?}")),
+    }
+    cluster.set_property(wire::ROOT, KEEP_TOGETHER, "64G")?;
     write_at_once(cluster, file, (0..3 * STRETCH).step_by(5))?;
     let leads = |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
     let master = Place::Mds((0..3).find(leads).ok_or("there is no master")?);
@@ -130,6 +138,7 @@ pub fn clones_begin_their_own_stretches(seed: u64) -> Result<(), String> {
     // Behind the chunks that the template's writer has allocated ahead.
     const OWN: Range<u32> = STRETCH / 2..STRETCH;
     let cluster = &mut cluster_of(seed, 6, true)?;
+    cluster.set_property(wire::ROOT, KEEP_TOGETHER, "64G")?;
     let template = thin_disk(cluster, "template")?;
     write_at_once(cluster, template, 0..COMMON)?;
     cluster.admin("close", |done| Call::Close { file: template, mode: LeaseMode::Write, done })?;

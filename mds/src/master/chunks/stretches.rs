@@ -14,6 +14,7 @@ use super::placement::{Pool, TierSpace};
 use crate::state::{ChunkView, State, config, queries};
 use std::ops::RangeInclusive;
 use wire::attribute::Policy;
+use wire::property::DEFAULT_KEEP_TOGETHER_BYTES;
 use wire::{ChunkId, CsId, Feature, FileId};
 
 /// Chunks of a stretch among which a copy looks for one that has gone ahead.
@@ -28,6 +29,8 @@ pub struct Stretch {
     tier: TierSpace,
     /// `mds.balance.margin`, if balancing could undo the stretch: it is on, and not every server holds every chunk.
     margin: Option<f64>,
+    /// Only by request: any disk may become a template, and the forks of all its clones stay in the shards of its chunks.
+    keeps_shard: bool,
 }
 
 impl Stretch {
@@ -49,13 +52,14 @@ impl Stretch {
         let percent = state.cluster().config_number(config::BALANCE_MARGIN_PERCENT);
         let margin = (percent > 0 && tier.servers > policy.normal.into()).then_some(percent as f64 / 100.0);
         let chunk_bytes = u64::from(queries::chunk_bytes_of(state, file));
-        let wanted = queries::stretch_bytes(state, file).checked_div(chunk_bytes)?;
+        let set_bytes = queries::stretch_bytes(state, file);
+        let wanted = set_bytes.unwrap_or(DEFAULT_KEEP_TOGETHER_BYTES).checked_div(chunk_bytes)?;
         let most = margin.map_or(u64::MAX, |margin| most_bytes(tier, margin) / chunk_bytes);
         let chunks = u32::try_from(wanted.min(most)).unwrap_or(u32::MAX);
         (chunks > 1).then(|| {
             let first = index - index % chunks;
             let indexes = first..=first.saturating_add(chunks - 1);
-            Stretch { file, index, indexes, chunk_bytes, tier, margin }
+            Stretch { file, index, indexes, chunk_bytes, tier, margin, keeps_shard: set_bytes.is_some() }
         })
     }
 

@@ -3,16 +3,15 @@
 use crate::state::State;
 use shards::mutant::{Mutant, on};
 use std::ops::RangeInclusive;
-use wire::property::{DEFAULT_KEEP_TOGETHER_BYTES, KEEP_TOGETHER};
+use wire::property::KEEP_TOGETHER;
 use wire::{ChunkId, CsId, FileId, Role};
 
 /// Related clones on each side of a chunk, and files that share it, among which another disk is looked for.
 const REACH: usize = 16;
 
-/// The `keep-together` that holds for a file, or for the new files of a directory.
-pub fn stretch_bytes(state: &State, file: FileId) -> u64 {
-    let own = state.namespace().inherited(file, KEEP_TOGETHER).and_then(|bytes| bytes.parse().ok());
-    own.unwrap_or(DEFAULT_KEEP_TOGETHER_BYTES)
+/// The `keep-together` that holds for a file, or for the new files of a directory. `None` if nobody has set one.
+pub fn stretch_bytes(state: &State, file: FileId) -> Option<u64> {
+    state.namespace().inherited(file, KEEP_TOGETHER).and_then(|bytes| bytes.parse().ok())
 }
 
 /// Up to `reach` chunks of a file on each side of `index`, from both sides in turn, the nearest first.

@@ -282,17 +282,10 @@ impl Balance {
             Purpose::Feed => target.most_share() < underfull_below,
             Purpose::Level => is_overfull || copysets.is_none(),
         });
-        // A server with a part of the chunk's stretch goes first among those that are about equally full.
-        let homes =
-            (targets.len() > 1).then(|| stretches::completions(&view, &rest, world.pool, world.state));
-        let home = homes.and_then(|mut homes| homes.next());
-        let share = |(cs, level): &(CsId, Level)| {
-            level.most_share() - if home == Some(*cs) { STOP_AT * world.balance_margin } else { 0.0 }
-        };
         targets.sort_by(|a, b| {
             let key =
                 |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
-            key(a).cmp(&key(b)).then(share(a).total_cmp(&share(b)))
+            key(a).cmp(&key(b)).then(a.1.most_share().total_cmp(&b.1.most_share()))
         });
         let offer = |to: CsId, target: Level| Offer {
             source,
@@ -315,11 +308,18 @@ impl Balance {
         if offers.peek().is_none() {
             return vain;
         }
-        let Some((to, offer)) =
-            offers.find(|(to, _)| planner.launcher.has_slots(&view, to.cs, donor.purpose.priority()))
-        else {
-            return Outcome::Busy;
+        let mut offers =
+            offers.filter(|(to, _)| planner.launcher.has_slots(&view, to.cs, donor.purpose.priority()));
+        let Some(first) = offers.next() else { return Outcome::Busy };
+        // A server with a part of the chunk's stretch goes first among those that are about equally full.
+        let home = stretches::completions(&view, &rest, world.pool, world.state).next();
+        let is_as_good = |Offer { target, is_neighbour, .. }: &Offer| {
+            (*is_neighbour, target.tier) == (first.1.is_neighbour, first.1.target.tier)
+                && target.most_share() <= first.1.target.most_share() + STOP_AT * world.balance_margin
         };
+        let of_home = home
+            .and_then(|home| offers.take_while(|(_, offer)| is_as_good(offer)).find(|(to, _)| to.cs == home));
+        let (to, offer) = of_home.unwrap_or(first);
         // Small overlays follow too: a thaw shares extents only with a related clone on the same server.
         let follows = |related_clone: &ChunkView| {
             keeps_policy(related_clone, from, to, world)

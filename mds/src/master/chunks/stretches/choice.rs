@@ -80,9 +80,8 @@ impl Choice<'_> {
         let (file, state) = (self.stretch.file, self.state);
         let key = (file, *self.stretch.indexes.start());
         if state.namespace().is_directory(file) {
-            // Files that are made many at a time are mostly small, and not worth the draws.
-            let servers = if last.is_some() { self.usual.to_vec() } else { self.emptiest_set(random) };
-            return Home { key, servers, beside: None, accepted_excess: 0.0 };
+            // Most new files stay small, and would all go to the emptiest set without filling it.
+            return Home { key, servers: self.usual.to_vec(), beside: None, accepted_excess: 0.0 };
         }
         // What a clone has from its template says nothing: all clones would go there.
         let own = self.stretch.neighbours(NEIGHBOURS, state);
@@ -127,7 +126,7 @@ impl Choice<'_> {
             let local = home.servers.iter().position(is_near)?;
             home.servers.swap(0, local);
         }
-        let other = home.beside.filter(|other| self.has_shards(&home.servers, *other));
+        let other = home.beside.filter(|other| self.chooses_shard(&home.servers, *other));
         let has_room = |view: &&CsView| {
             self.takes_stretch(view) && other.is_none_or(|other| self.shard_has_room(view, other))
         };
@@ -151,8 +150,8 @@ impl Choice<'_> {
         self.stretch.margin.is_none_or(fits)
     }
 
-    fn has_shards(&self, set: &[CsId], other: ChunkId) -> bool {
-        set.iter().any(|cs| self.registry.shard_space(*cs, other).is_some())
+    fn chooses_shard(&self, set: &[CsId], other: ChunkId) -> bool {
+        self.stretch.keeps_shard && set.iter().any(|cs| self.registry.shard_space(*cs, other).is_some())
     }
 
     /// One shard can't hold all of its server's data. Its chunks are taken for full, as they may become.
@@ -192,7 +191,12 @@ impl Choice<'_> {
                 (u128::from(self.state.chunks().replica_count(view.cs)) << 40)
                     / u128::from(view.total_bytes.max(1))
             };
-            (views.iter().map(level).sum::<i64>(), views.iter().map(replicas_per_tib).sum::<u128>())
+            let lacks_room = !views.iter().all(|view| self.takes_stretch(view));
+            (
+                lacks_room,
+                views.iter().map(level).sum::<i64>(),
+                views.iter().map(replicas_per_tib).sum::<u128>(),
+            )
         };
         let sets = [self.usual.to_vec()].into_iter().chain(others.filter(|set| self.is_as_good(set)));
         sets.min_by_key(fill).expect("there is the usual set")
@@ -206,6 +210,6 @@ impl Choice<'_> {
         (0..SHARD_DRAWS)
             .map(|_| ChunkId(random()))
             .min_by_key(chunks)
-            .filter(|other| self.has_shards(set, *other))
+            .filter(|other| self.chooses_shard(set, *other))
     }
 }
