@@ -37,6 +37,7 @@ pub fn extent_of(block: u64) -> u32 {
 
 #[derive(Default)]
 pub struct Remap {
+    #[allow(clippy::vec_box)] // The list must not copy all rows when it grows.
     rows: Vec<Box<[Row; ROWS_PER_PAGE as usize]>>,
     unused: Vec<u32>,
     /// For each extent, its row + 1.

@@ -198,9 +198,9 @@ impl Admission {
             let part = account.free_extents(named) / account.shards();
             free = free.min(part.saturating_sub(reserve + used - named));
         }
-        let in_file = space.free_blocks() * BLOCK_BYTES as u64;
-        let on_disk =
-            self.disk_free_bytes.checked_sub(DISK_RESERVE_BYTES + 1).map_or(0, |free| free + 1 + in_file);
+        // Free blocks have their space in the file system, but their map pages need some too.
+        let in_file = if self.disk_free_bytes > DISK_RESERVE_BYTES { space.free_blocks() } else { 0 };
+        let on_disk = self.disk_free_bytes.saturating_sub(DISK_RESERVE_BYTES) + in_file * BLOCK_BYTES as u64;
         (total * EXTENT_BYTES, (free * EXTENT_BYTES).min(on_disk))
     }
 

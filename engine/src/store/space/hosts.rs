@@ -22,7 +22,7 @@ impl Space {
                 return block;
             }
             let is_good = self.extents.blocks.most_in_a_region() >= GOOD_REGION_BLOCKS;
-            match self.extents.stock.pop_front_if(|_| !is_good) {
+            match if is_good { None } else { self.extents.stock.pop_front() } {
                 Some(extent) => {
                     self.add_host(extent);
                     self.extents.blocks.open(extent);
