@@ -3,9 +3,10 @@
 //! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in extents of 64 KiB), and
 //! metadata in pages with two places each: `index` (the chunks), `maps` (their extents, and the checksums of their
 //! blocks), `checksums` (of the map pages), `units` (which extents are used), `shares` (which are used by several
-//! chunks), `bases` (which are bases of partial extents). `links` and `pairs` say where the map pages are,
-//! `remap` where the displaced blocks of extents are, and `deltas` logs small changes of all of them. Map pages are loaded on demand, within a memory budget; the other metadata is in
-//! memory. Blocks of `data` that are read repeatedly may also be in a cache on SSD (`crate::cache`).
+//! chunks), `bases` (which are bases of partial extents). `links` and `pairs` say where the map pages are, `remap`
+//! where the displaced blocks of extents are, and `deltas` logs small changes of all of them. Map pages are loaded on
+//! demand, within a memory budget; the other metadata is in memory. Blocks of `data` that are read repeatedly may also
+//! be in a cache on SSD (`crate::cache`).
 //!
 //! Invariants:
 //! - a request is reported as done only when it is durable: its journal records, and for large and direct writes also

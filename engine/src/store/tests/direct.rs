@@ -413,7 +413,7 @@ fn the_remap_table_stays_within_its_memory() {
     let config = StoreConfig { map_cache_bytes: 32 << 10, ..on_flash(config()) };
     let mut guest = Guest::on(Bench::open(TestIo::new(1), &config), 4);
     (0..16).for_each(|_| _ = guest.overwrite(128, DEPTH));
-    // The rows of one checkpoint come on top of those that fit into 8 KiB.
-    assert!((64..108 + 128).contains(&guest.remapped_extents()), "{}", guest.remapped_extents());
+    // The index takes half of the 8 KiB, and 54 rows the rest. Those of one checkpoint come on top.
+    assert!((54..54 + 128).contains(&guest.remapped_extents()), "{}", guest.remapped_extents());
     guest.verify_also_after_a_crash();
 }
