@@ -4,6 +4,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `session`, `peers`, `accepted` | three parts with private state, whose events this file routes: the session with the master MDS, the links to other shards, and the accepted connections |
+//! | `batches` | the messages that come in one frame |
 //! | `master` | what the master's commands and answers do |
 //! | `heartbeats` | the heartbeat that the shards of a server share |
 //! | `progress`, `disk_watch`, `probes` | what is overdue here, and the probes that the master asks for |
@@ -25,6 +26,7 @@
 
 mod accepted;
 mod access;
+mod batches;
 mod cluster_info;
 mod coding;
 mod counts;
@@ -585,8 +587,8 @@ impl CsShard {
 
     #[inline]
     fn send_peer(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
-        match self.links.open_conn(addr) {
-            Some(conn) => io.send(conn, frame.into_raw()),
+        match self.links.open(addr) {
+            Some(dialer) => wire::batch::send(io, dialer.conn(), frame, dialer.takes_batches()),
             None => self.send_when_connected(io, addr, frame),
         }
     }
@@ -598,19 +600,22 @@ impl CsShard {
     }
 
     fn link_frame(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
-        let frame = match self.links.on_frame(io, addr, frame, &self.rules) {
-            Dialed::Frame(frame) => frame,
+        match self.links.on_frame(io, addr, frame, &self.rules) {
+            Dialed::Frame(frame) => self.peer_answer(io, addr, frame),
             other => return self.link_handshake(io, addr, other),
-        };
-        let Some(frame) = self.coding.on_answer(Some(addr), frame, io.now()) else { return self.act(io) };
+        }
+        self.act(io);
+    }
+
+    /// [`CsShard::act`] must follow.
+    #[inline]
+    fn peer_answer(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
+        let Some(frame) = self.coding.on_answer(Some(addr), frame, io.now()) else { return };
         match (frame.head.kind, self.store.as_mut()) {
             (Kind::SumsDone, _) => self.checksums_told(io, &frame),
             // The scrub reads only to have a chunk reconciled.
             (Kind::ReadDone, _) | (_, None) => {}
-            (_, Some(store)) => {
-                self.replication.on_peer(addr, frame, store, io);
-                self.act(io);
-            }
+            (_, Some(store)) => self.replication.on_peer(addr, frame, store, io),
         }
     }
 
@@ -671,11 +676,13 @@ impl CsShard {
     }
 
     /// Finds what a frame's connection is for.
-    #[inline(always)]
     fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         match self.accepted.sender(conn) {
             Some(Sender::Limited(node, rights)) => self.limited_request(io, conn, node, rights, frame),
-            Some(Sender::Trusted(client)) => self.request_of(io, client, conn, frame),
+            Some(Sender::Trusted(client)) => {
+                self.request_of(io, client, conn, frame);
+                self.act(io);
+            }
             Some(Sender::Stranger) => self.greeting_frame(io, conn, frame),
             None => match self.links.addr_of(conn) {
                 Some(addr) => self.link_frame(io, addr, frame),
@@ -714,9 +721,10 @@ impl CsShard {
 
     fn request(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         self.request_of(io, self.accepted.client(conn), conn, frame);
+        self.act(io);
     }
 
-    /// A frame that its sender has the right to send.
+    /// A frame that its sender has the right to send. [`CsShard::act`] must follow.
     #[inline(always)]
     fn request_of(&mut self, io: &mut dyn Io, client: Option<ClientId>, conn: ConnId, frame: Frame) {
         let Some(store) = self.store.as_mut().filter(|store| store.is_ready() && !self.relays.serves(conn))
@@ -737,12 +745,9 @@ impl CsShard {
             | Kind::Identify
             | Kind::Relay
             | Kind::Ping
-            | Kind::Traces => {
-                return self.node_request(io, conn, frame);
-            }
+            | Kind::Traces => self.node_request(io, conn, frame),
             _ => self.replication.on_request(conn, frame, store, io),
         }
-        self.act(io);
     }
 
     /// A request that the node answers itself, or relays.
@@ -846,7 +851,7 @@ impl CsShard {
     #[inline]
     fn reply(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         self.fairness.ended(conn, &frame.head, io.now());
-        io.send(conn, frame.into_raw());
+        wire::batch::send(io, conn, frame, self.accepted.takes_batches(conn));
     }
 
     /// Begins the requests that have waited for their client's share.
@@ -1034,15 +1039,18 @@ impl Node for CsShard {
             Event::Message(ShardMessage::LimitCaches(caches)) => {
                 self.store.iter_mut().for_each(|store| store.limit_caches(caches));
             }
-            Event::Frame { conn, frame } => match Frame::decode(frame) {
-                Ok(frame) => self.on_frame(io, conn, frame),
-                Err(error) => {
+            Event::Frame { conn, frame } => {
+                let handled = Frame::decode(frame).and_then(|frame| match frame.head.kind {
+                    Kind::Batch => self.on_batch(io, conn, &frame),
+                    _ => Ok(self.on_frame(io, conn, frame)),
+                });
+                if let Err(error) = handled {
                     if !matches!(self.accepted.sender(conn), Some(Sender::Stranger)) {
                         tracing::warn!(conn = conn.0, %error, "closing connection: bad frame");
                     }
                     io.close(conn);
                 }
-            },
+            }
             Event::Closed { conn, why } => self.closed(io, conn, &why),
             Event::Disk { op, result } if op == PORT_OP => {
                 if let Err(error) = result {

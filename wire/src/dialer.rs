@@ -173,6 +173,12 @@ impl Dialer {
         self.initiator.agreed()
     }
 
+    /// Whether the other side knows [batches](crate::batch).
+    #[inline]
+    pub fn takes_batches(&self) -> bool {
+        self.agreed().is_some_and(|agreed| agreed.version >= Kind::Batch.protocol())
+    }
+
     /// Whether the other side has proved to belong to another cluster of the same name.
     pub fn met_foreign(&self) -> bool {
         self.initiator.met_foreign()

@@ -22,7 +22,7 @@
 //! CRCs (the header's is checked by [`framing`]); anything else closes the connection with a reason and never panics.
 
 use crate::{ChunkId, DataMeta, Epoch, Status, TraceId};
-use base::fields::{u32_at, u64_at};
+use base::fields::{u16_at, u32_at, u64_at};
 use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 
 pub const MAGIC: [u8; 4] = *b"PSF1";
@@ -123,6 +123,8 @@ pub enum Kind {
     PutFragment = 46,
     /// Primary to secondary: the [`crate::data::CommitNote`]s of several chunks. It has no answer.
     CommitNotes = 47,
+    /// Several small messages of the data path, in either direction ([`crate::batch`]).
+    Batch = 48,
     /// In place of Try, from a host that has a token ([`crate::token`]): the token's id, then the same message.
     TokenTry = 56,
     // Client and tools to MDS ([`crate::mds_api`]).
@@ -185,6 +187,31 @@ impl Head {
     pub fn has(&self, flag: u16) -> bool {
         self.flags & flag != 0
     }
+
+    /// The header in front of this metadata, and of so much payload.
+    #[inline(always)]
+    pub(crate) fn encode(&self, meta: &[u8], payload_bytes: usize) -> [u8; HEAD_BYTES] {
+        assert!(meta.len() <= MAX_META_BYTES, "metadata of {} bytes", meta.len());
+        assert!(payload_bytes <= MAX_PAYLOAD_BYTES, "payload of {payload_bytes} bytes");
+        let mut head = [0u8; HEAD_BYTES];
+        head[0..4].copy_from_slice(&MAGIC);
+        head[4..6].copy_from_slice(&self.kind.protocol().to_le_bytes());
+        head[6..8].copy_from_slice(&(self.kind as u16).to_le_bytes());
+        head[8..10].copy_from_slice(&self.flags.to_le_bytes());
+        head[10..12].copy_from_slice(&(self.status as u16).to_le_bytes());
+        head[12..16].copy_from_slice(&(meta.len() as u32).to_le_bytes());
+        head[16..20].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
+        head[20..24].copy_from_slice(&crate::crc(meta).to_le_bytes());
+        head[24..32].copy_from_slice(&self.request.to_le_bytes());
+        head[32..40].copy_from_slice(&self.chunk.0.to_le_bytes());
+        head[40..44].copy_from_slice(&self.epoch.0.to_le_bytes());
+        head[44..48].copy_from_slice(&self.offset_bytes.to_le_bytes());
+        head[48..52].copy_from_slice(&self.length_bytes.to_le_bytes());
+        head[52..60].copy_from_slice(&self.trace.0.to_le_bytes());
+        let crc = crate::crc(&head[..60]);
+        head[60..64].copy_from_slice(&crc.to_le_bytes());
+        head
+    }
 }
 
 /// A decoded frame. The CRC of `meta` has been checked, `payload` has not.
@@ -207,10 +234,6 @@ pub enum FrameError {
     Status(u16),
     #[error("lengths in the header and of the body differ")]
     Lengths,
-}
-
-fn u16_at(head: &[u8; HEAD_BYTES], at: usize) -> u16 {
-    u16::from_le_bytes([head[at], head[at + 1]])
 }
 
 /// Lengths of the body behind a header; checks magic, header CRC and limits. The driver's [`base::Framing`].
@@ -262,26 +285,7 @@ impl Frame {
     /// Encodes the frame. Panics if metadata or payload exceed their limits, which is a bug of the sender.
     #[inline(always)]
     pub fn into_raw(self) -> RawFrame {
-        assert!(self.meta.len() <= MAX_META_BYTES, "metadata of {} bytes", self.meta.len());
-        assert!(self.payload.len() <= MAX_PAYLOAD_BYTES, "payload of {} bytes", self.payload.len());
-        let h = &self.head;
-        let mut head = [0u8; HEAD_BYTES];
-        head[0..4].copy_from_slice(&MAGIC);
-        head[4..6].copy_from_slice(&h.kind.protocol().to_le_bytes());
-        head[6..8].copy_from_slice(&(h.kind as u16).to_le_bytes());
-        head[8..10].copy_from_slice(&h.flags.to_le_bytes());
-        head[10..12].copy_from_slice(&(h.status as u16).to_le_bytes());
-        head[12..16].copy_from_slice(&(self.meta.len() as u32).to_le_bytes());
-        head[16..20].copy_from_slice(&(self.payload.len() as u32).to_le_bytes());
-        head[20..24].copy_from_slice(&crate::crc(&self.meta).to_le_bytes());
-        head[24..32].copy_from_slice(&h.request.to_le_bytes());
-        head[32..40].copy_from_slice(&h.chunk.0.to_le_bytes());
-        head[40..44].copy_from_slice(&h.epoch.0.to_le_bytes());
-        head[44..48].copy_from_slice(&h.offset_bytes.to_le_bytes());
-        head[48..52].copy_from_slice(&h.length_bytes.to_le_bytes());
-        head[52..60].copy_from_slice(&h.trace.0.to_le_bytes());
-        let crc = crate::crc(&head[..60]);
-        head[60..64].copy_from_slice(&crc.to_le_bytes());
+        let head = self.head.encode(&self.meta, self.payload.len());
         RawFrame { head, meta: self.meta, payload: self.payload }
     }
 

@@ -518,6 +518,7 @@ impl Acceptor {
     }
 
     /// Known once the handshake has finished.
+    #[inline]
     pub fn agreed(&self) -> Option<&Agreed> {
         self.agreed.as_ref()
     }

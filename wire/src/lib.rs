@@ -15,6 +15,7 @@ pub mod archive;
 pub mod ask;
 pub mod attribute;
 pub mod auth;
+pub mod batch;
 pub mod cache_file;
 pub mod coding;
 pub mod compare;

@@ -36,7 +36,7 @@ use wire::mds_api::{DelayCause, WaitReason};
 use wire::progress::overdue_after;
 use wire::trace::SlowLog;
 use wire::usage::FileCounts;
-use wire::{FileId, Frame, Status, TraceId};
+use wire::{FileId, Frame, Kind, Status, TraceId};
 
 /// With more requests in flight, a lane hardly sleeps, and the latency of one request matters little. It then gives way
 /// to other threads, such as the lane of a client with a short queue.
@@ -228,15 +228,23 @@ impl Lane {
     #[inline(always)]
     pub(crate) fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, raw: RawFrame) {
         let now = io.now();
-        match &mut Frame::decode(raw) {
-            Ok(frame) => {
-                if let Some((id, end)) = self.links.on_frame(io, conn, frame, now) {
-                    self.ended(io, id, end, now);
-                }
+        let handled = Frame::decode(raw).and_then(|mut frame| match frame.head.kind {
+            Kind::Batch => {
+                Ok(wire::batch::messages(&frame)?.for_each(|mut one| self.on_answer(io, conn, &mut one, now)))
             }
-            Err(error) => self.links.on_bad_frame(io, conn, error.to_string()),
+            _ => Ok(self.on_answer(io, conn, &mut frame, now)),
+        });
+        if let Err(error) = handled {
+            self.links.on_bad_frame(io, conn, error.to_string());
         }
         self.take_reports(io);
+    }
+
+    #[inline(always)]
+    fn on_answer(&mut self, io: &mut dyn Io, conn: ConnId, answer: &mut Frame, now: Timestamp) {
+        if let Some((id, end)) = self.links.on_frame(io, conn, answer, now) {
+            self.ended(io, id, end, now);
+        }
     }
 
     /// A flight has its answer, or will get none.
@@ -297,6 +305,8 @@ impl Lane {
     /// Takes every flight that does not complete a request: the control node's own, and those that it must resume.
     #[inline(never)]
     fn report(&mut self, id: u64, end: End) {
+        // The control node gives data to its caches, and to programs that may keep it.
+        let end = if let End::Done(data) = end { End::Done(data.detached()) } else { end };
         let mut flight = self.links.flights.take(id).expect("it has just ended");
         let Some(begun) = flight.request.take() else {
             return self.part_reports.push_back(flight.report(id, end));

@@ -179,7 +179,8 @@ impl Links {
         if with_grant {
             chunk.granted = grant;
         }
-        io.send(conn, attempt.frame(id, with_grant, chunk.acknowledged).into_raw());
+        let frame = attempt.frame(id, with_grant, chunk.acknowledged);
+        wire::batch::send(io, conn, frame, link.dialer.takes_batches());
     }
 
     /// Returns the flight that the frame answers, with its verified result.

@@ -24,16 +24,14 @@ pub(super) enum Sender {
 /// An accepted connection.
 enum Accepted {
     /// `replaced_by`: the nodes that have opened a newer connection as the peer that this one claims to be.
-    Greeting {
-        acceptor: Box<Acceptor>,
-        since: Timestamp,
-        replaced_by: Vec<Option<NodeId>>,
-    },
+    Greeting { acceptor: Box<Acceptor>, since: Timestamp, replaced_by: Vec<Option<NodeId>> },
     Known {
         peer: Peer,
         member: Option<Member>,
         version: u16,
         rights: Rights,
+        /// It has sent a batch, so it is answered in batches.
+        takes_batches: bool,
     },
 }
 
@@ -75,6 +73,18 @@ impl Connections {
     pub fn member(&self, conn: ConnId) -> Option<Option<Member>> {
         let Accepted::Known { member, .. } = self.by_conn.get(&conn)? else { return None };
         Some(*member)
+    }
+
+    #[inline]
+    pub fn note_batch(&mut self, conn: ConnId) {
+        if let Some(Accepted::Known { takes_batches, .. }) = self.by_conn.get_mut(&conn) {
+            *takes_batches = true;
+        }
+    }
+
+    #[inline]
+    pub fn takes_batches(&self, conn: ConnId) -> bool {
+        matches!(self.by_conn.get(&conn), Some(Accepted::Known { takes_batches: true, .. }))
     }
 
     #[inline]
@@ -145,7 +155,8 @@ impl Connections {
                     Ok(rights) => rights,
                     Err(failed) => return self.turn_away(io, conn, failed),
                 };
-                self.by_conn.insert(conn, Accepted::Known { peer, member, version, rights });
+                self.by_conn
+                    .insert(conn, Accepted::Known { peer, member, version, rights, takes_batches: false });
                 io.trust(conn);
                 if let Some(welcome) = send {
                     io.send(conn, welcome.encode());

@@ -77,8 +77,8 @@ impl Links {
 
     /// The connection to a peer, if its handshake has ended.
     #[inline(always)]
-    pub fn open_conn(&self, addr: SocketAddr) -> Option<ConnId> {
-        self.by_addr.get(&addr)?.dialer.as_ref().filter(|dialer| dialer.is_open()).map(Dialer::conn)
+    pub fn open(&self, addr: SocketAddr) -> Option<&Dialer> {
+        self.by_addr.get(&addr)?.dialer.as_ref().filter(|dialer| dialer.is_open())
     }
 
     pub fn conns(&self) -> impl Iterator<Item = ConnId> {
@@ -143,6 +143,13 @@ impl Links {
             self.addr_of.remove(&old.conn());
             io.close(old.conn());
         }
+    }
+
+    /// Notes that the peer has sent something. False if its handshake has not ended.
+    #[inline]
+    pub fn hears(&mut self, addr: SocketAddr, now: Timestamp) -> bool {
+        let dialer = self.by_addr.get_mut(&addr).and_then(|link| link.dialer.as_mut());
+        dialer.filter(|dialer| dialer.is_open()).map(|dialer| dialer.restart_silence(now)).is_some()
     }
 
     /// Any result but a [`Dialed::Frame`] is for [`Links::on_handshake`].

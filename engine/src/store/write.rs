@@ -581,17 +581,17 @@ impl Write {
         let mut next_at = || small_at.next().expect("a durable write has its places");
         while let Some(piece) = pieces.next_small() {
             let payload_at = if data.is_direct { 0 } else { next_at() };
+            let within = piece.start - self.blocks.start..piece.end - self.blocks.start;
+            let mut in_memory = None;
             for block in piece.clone() {
                 let nth = block - self.blocks.start;
                 let held = if data.is_direct {
                     Held::Direct { block: next_at(), named_before: durable_before }
                 } else if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
                     Held::Journal(payload_at).block((block - piece.start) as usize)
-                } else if is_large {
-                    // A slice would keep the whole large write in memory.
-                    Held::Memory(Buf::from_slice(&data.bytes_of(nth..nth + 1)))
                 } else {
-                    Held::Memory(data.bytes_of(nth..nth + 1))
+                    let held = || Held::Memory(data.bytes_of(within.clone()).detached());
+                    in_memory.get_or_insert_with(held).block((block - piece.start) as usize)
                 };
                 let needs_extent = chunk.own_extent(block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
                 let crc = data.crcs[nth as usize];

@@ -501,6 +501,13 @@ impl Buf {
         follows
     }
 
+    /// For a view that is kept long: a copy if it would keep much more memory than its own alive, such as that of a batch.
+    #[inline]
+    pub fn detached(self) -> Buf {
+        let is_sliver = |slab: &Arc<Slab>| slab.capacity_bytes >= 2 * self.len.next_multiple_of(BLOCK_BYTES);
+        if self.slab.as_ref().is_some_and(is_sliver) { Buf::from_slice(&self) } else { self }
+    }
+
     /// Whether the view starts at a block boundary, as O_DIRECT requires.
     #[inline]
     pub fn is_aligned(&self) -> bool {

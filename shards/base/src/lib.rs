@@ -6,6 +6,7 @@
 
 pub mod arena;
 pub mod assertions;
+pub mod batch;
 mod buf;
 pub mod count;
 pub mod cow;

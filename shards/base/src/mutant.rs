@@ -139,6 +139,8 @@ pub enum Mutant {
     TrustDirectWrites,
     /// A block that a direct write has replaced is free at once, although the journal still names it.
     ReuseBlocksEarly,
+    /// All answers in a batch get the status of the first.
+    BatchHasOneStatus,
     /// The copy of a shared map page lacks the changes that the delta log has of that page.
     CopyLacksDeltas,
     /// The copy of a shared map page does not count as a reference to its extents.
@@ -417,6 +419,8 @@ pub enum Mutant {
     UserIsDeclaredOnce,
     /// The new chunks of a clone go to the servers of its template.
     ClonesFollowTemplate,
+    /// The chunks of a template keep their stretches, however many clones read them.
+    TemplateStaysTogether,
 }
 
 impl Mutant {

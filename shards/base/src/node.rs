@@ -12,6 +12,7 @@
 //! - every disk operation completes exactly once with `Event::Disk`, in any order;
 //! - operations submitted inside one `handle` call are submitted as one batch after it returns.
 
+use crate::batch::{Batch, Entry};
 use crate::buf::Buf;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -234,6 +235,13 @@ pub trait Io {
     }
     /// Queues a frame. Never blocks; order is kept.
     fn send(&mut self, conn: ConnId, frame: RawFrame);
+    /// Like [`Io::send`], for a message that shares its frame with those queued right before and after it. It never waits for
+    /// others: the batch ends when the driver would have sent a frame.
+    fn send_in_batch(&mut self, conn: ConnId, entry: &Entry) {
+        let mut alone = Batch::default();
+        alone.push(entry);
+        self.send(conn, alone.end_as_frame());
+    }
     /// Bytes that are queued and not yet accepted by the kernel, for back-pressure.
     fn unsent_bytes(&self, conn: ConnId) -> usize;
     /// `None` unless the connection uses TCP, and its peer acknowledges at present. It takes system calls.

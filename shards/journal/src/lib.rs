@@ -538,7 +538,7 @@ impl Journal {
             let record = self.pending.pop_front().expect("looked at above");
             batch.records.push((record.token, payload_at));
             descriptor_bytes += record.descriptor_bytes;
-            if more > 0 {
+            if more > 0 && !parts.last_mut().is_some_and(|last| last.try_append(&record.payload)) {
                 parts.push(record.payload);
             }
         }

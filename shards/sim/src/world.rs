@@ -10,12 +10,13 @@ use super::hard_disk::HardDisk;
 use super::net::{Connection, End, Net, Packet, Side, Weather, Wire};
 use super::queue::Queue;
 use super::rng::Rng;
+use base::batch::{Batch, Entry};
 use base::{
     Buf, Channel, ConnId, Durability, Event, FileHandle, Io, Node, OpId, OpenHow, RawFrame, TimerId,
     Timestamp,
 };
 use std::any::Any;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -112,6 +113,8 @@ struct Host {
     files: OpenFiles,
     node: Option<Box<dyn AnyNode>>,
     life: Life,
+    /// They end with the iteration of its loop.
+    batches: BTreeMap<ConnId, Batch>,
     /// What its node last passed to [`Io::encrypt`].
     encrypts: bool,
     next_conn: u64,
@@ -213,6 +216,7 @@ impl World {
             files: OpenFiles::default(),
             node: None,
             life: Life(0),
+            batches: BTreeMap::new(),
             encrypts: false,
             next_conn: 1,
             paused_until: Timestamp(0),
@@ -260,6 +264,7 @@ impl World {
         let h = &mut self.hosts[host.0];
         // Events queued for the old node are now dropped.
         h.life.0 += 1;
+        h.batches.clear();
         h.paused_until = Timestamp(0);
         self.net.listeners.retain(|_, (at, _)| *at != host);
         for (wire, side) in self.net.wires_of(host) {
@@ -638,7 +643,13 @@ impl World {
         for word in [self.now.0, host.0 as u64, mark.0, mark.1] {
             self.trace = (self.trace ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(29);
         }
-        node.handle_any(event, &mut NodeIo { world: self, host });
+        let io = &mut NodeIo { world: self, host };
+        node.handle_any(event, io);
+        if !io.host().batches.is_empty() && (io.host().stopped.is_some() || !io.more_follows()) {
+            while let Some((conn, mut batch)) = io.host().batches.pop_first() {
+                io.send(conn, batch.end_as_frame());
+            }
+        }
         if self.hosts[host.0].stopped.is_some() {
             self.note(|w| format!("{} stops: {:?}", w.hosts[host.0].name, w.hosts[host.0].stopped));
             self.new_stops.push(host);
@@ -883,6 +894,12 @@ impl NodeIo<'_> {
     fn host(&mut self) -> &mut Host {
         &mut self.world.hosts[self.host.0]
     }
+
+    fn end_batch(&mut self, conn: ConnId) {
+        if let Some(mut batch) = self.host().batches.remove(&conn) {
+            self.send(conn, batch.end_as_frame());
+        }
+    }
 }
 
 impl Io for NodeIo<'_> {
@@ -944,7 +961,14 @@ impl Io for NodeIo<'_> {
         self.world.push(wait, Due::Call(wire));
         conn
     }
+    fn send_in_batch(&mut self, conn: ConnId, entry: &Entry) {
+        if self.host().batches.get(&conn).is_some_and(|batch| !batch.continues_with(entry)) {
+            self.end_batch(conn);
+        }
+        self.host().batches.entry(conn).or_default().push(entry);
+    }
     fn send(&mut self, conn: ConnId, frame: RawFrame) {
+        self.end_batch(conn);
         let Some(&(wire, side)) = self.world.net.ends.get(&(self.host, conn)) else { return };
         let connection = self.world.net.connections.get_mut(&wire).expect("an end of a connection");
         if connection.end(side).is_none_or(|e| !e.open || e.closing) {
@@ -983,6 +1007,7 @@ impl Io for NodeIo<'_> {
         }
     }
     fn close(&mut self, conn: ConnId) {
+        self.end_batch(conn);
         let Some(&(wire, side)) = self.world.net.ends.get(&(self.host, conn)) else { return };
         let connection = self.world.net.connections.get_mut(&wire).expect("an end of a connection");
         let Some(end) = connection.end(side) else { return };

@@ -15,7 +15,8 @@ use super::zero_copy::{Account, is_refusal};
 use crate::closer;
 use crate::shared_frames::SharedFrames;
 use crate::tls::{Channel, Tls};
-use base::node::{ConnId, RawFrame};
+use base::batch::Entry;
+use base::node::{ConnId, HEAD_BYTES, RawFrame};
 use io_uring::{cqueue, opcode, squeue, types};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::socket::{
@@ -484,22 +485,35 @@ impl World {
 
     #[inline]
     pub fn queue_frame(&mut self, conn: ConnId, frame: RawFrame) {
+        let bytes = frame.bytes();
+        self.queue(conn, bytes, |send| {
+            send.push(frame);
+            bytes
+        });
+    }
+
+    #[inline]
+    pub fn queue_entry(&mut self, conn: ConnId, entry: &Entry) {
+        self.queue(conn, HEAD_BYTES + entry.bytes(), |send| send.push_entry(entry));
+    }
+
+    /// Finds a send with room for `most_bytes`. `push` returns how many it has added.
+    #[inline(always)]
+    fn queue(&mut self, conn: ConnId, most_bytes: usize, push: impl FnOnce(&mut SendOp) -> usize) {
         let Some(c) = self.connections.get_mut(conn) else { return };
         if c.dead || c.closing || c.send_error.is_some() {
             return;
         }
-        let bytes = frame.bytes();
-        c.unsent_bytes += bytes;
         let max_bytes = if c.tls.is_some() { SEALED_SEND_BYTES } else { SEND_BYTES };
         let send = match c.queue.back_mut() {
-            Some(last) if last.has_room(bytes, max_bytes) => last,
+            Some(last) if last.has_room(most_bytes, max_bytes) => last,
             _ => {
                 c.queue.push_back(self.spare_sends.take(conn));
                 c.want_send(conn, &mut self.wants_send);
                 c.queue.back_mut().expect("just queued")
             }
         };
-        send.push(frame);
+        c.unsent_bytes += push(send);
     }
 
     /// Starts one send for every connection with queued frames. Called once per iteration, so that all frames of an
@@ -524,6 +538,7 @@ impl World {
         let is_in_handshake = c.tls.as_ref().is_some_and(|tls| tls.channel().is_none());
         let queued = if is_in_handshake { None } else { c.queue.pop_front() };
         let mut send = queued.unwrap_or_else(|| self.spare_sends.take(conn));
+        send.end_batch();
         if let Some(tls) = &mut c.tls {
             if let Err(why) = send.seal(tls, &mut c.handshake, &mut self.spare_sends) {
                 self.closed(conn, why);

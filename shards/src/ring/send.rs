@@ -7,7 +7,8 @@ use super::net::{LARGE_PAYLOAD_BYTES, empty_message, part};
 use super::zero_copy::Loan;
 use crate::shared_frames::SharedFrames;
 use crate::tls::{RECORD_BYTES, Tls};
-use base::{Buf, ConnId, RawFrame};
+use base::batch::{Batch, Entry};
+use base::{Buf, ConnId, HEAD_BYTES, RawFrame};
 use io_uring::{opcode, squeue, types};
 use std::os::fd::RawFd;
 
@@ -63,6 +64,8 @@ impl Stream {
 pub(super) struct SendOp {
     pub conn: ConnId,
     stream: Stream,
+    /// Follows `stream` once it has ended. Its bytes count already.
+    batch: Batch,
     /// Sent instead of `stream`: encrypted frames, and any handshake data before them.
     sealed: Option<Vec<u8>>,
     /// The size of the frames as they were queued, and of the large payloads among them.
@@ -82,6 +85,7 @@ impl SendOp {
         Box::new(SendOp {
             conn: ConnId(0),
             stream: Stream::default(),
+            batch: Batch::default(),
             sealed: None,
             frame_bytes: 0,
             large_bytes: 0,
@@ -102,6 +106,7 @@ impl SendOp {
 
     #[inline(always)]
     pub fn push(&mut self, frame: RawFrame) {
+        self.end_batch();
         self.frame_bytes += frame.bytes();
         self.left_bytes = self.frame_bytes;
         if frame.payload.len() >= LARGE_PAYLOAD_BYTES {
@@ -110,6 +115,33 @@ impl SendOp {
         self.stream.inline.extend_from_slice(&frame.head);
         self.stream.push(frame.meta);
         self.stream.push(frame.payload);
+    }
+
+    /// Returns the bytes that the send has gained.
+    #[inline(always)]
+    pub fn push_entry(&mut self, entry: &Entry) -> usize {
+        let mut bytes = entry.bytes();
+        if !self.batch.continues_with(entry) {
+            self.end_batch();
+            bytes += HEAD_BYTES;
+        }
+        self.batch.push(entry);
+        self.frame_bytes += bytes;
+        self.left_bytes = self.frame_bytes;
+        bytes
+    }
+
+    /// Must precede all that reads the stream.
+    #[inline]
+    pub fn end_batch(&mut self) {
+        if !self.batch.is_empty() {
+            let Stream { inline, buffers } = &mut self.stream;
+            self.batch.end(|head, meta, payloads| {
+                inline.extend_from_slice(&head);
+                inline.extend_from_slice(meta);
+                buffers.extend(payloads.map(|payload| (inline.len(), payload)));
+            });
+        }
     }
 
     /// Whether most bytes are in large payloads, and all memory is our own. That of a program or its guest, which never

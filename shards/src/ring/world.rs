@@ -404,6 +404,10 @@ impl Io for World {
         self.queue_frame(conn, frame);
     }
 
+    fn send_in_batch(&mut self, conn: ConnId, entry: &base::batch::Entry) {
+        self.queue_entry(conn, entry);
+    }
+
     fn unsent_bytes(&self, conn: ConnId) -> usize {
         self.connections.get(conn).map_or(0, |c| c.unsent_bytes)
     }

@@ -36,6 +36,8 @@ fuzz_target!(|bytes: &[u8]| {
         head[60..64].copy_from_slice(&crc.to_le_bytes());
     }
     let _ = wire::framing(&head);
+    let blocks = Buf::from_slice(&[0; 3 * wire::BLOCK_BYTES][..usize::from(head[0] % 4) * wire::BLOCK_BYTES]);
+    let _ = wire::batch::unpacked(Frame::new(wire::Head::new(wire::Kind::Batch, 0), meta, blocks));
     if let Ok(frame) = Frame::decode(RawFrame { head, meta: Buf::from_slice(meta), payload: Buf::empty() }) {
         assert_eq!(
             Frame::decode(frame.encode()).expect("what was decoded encodes to the same").head.kind,

@@ -938,21 +938,21 @@ impl Cluster {
 
 /// A frame in a few words, for traces.
 fn describe_frame(frame: &shards::RawFrame) -> String {
-    match wire::Frame::decode(frame.clone()) {
-        Ok(frame) => {
-            let h = &frame.head;
-            format!(
-                "{:?} #{} {:?} chunk {} epoch {} at {} for {}, {} bytes",
-                h.kind,
-                h.request,
-                h.status,
-                h.chunk,
-                h.epoch,
-                h.offset_bytes,
-                h.length_bytes,
-                frame.payload.len()
-            )
-        }
+    let describe = |wire::Frame { head: h, payload, .. }: &wire::Frame| {
+        format!(
+            "{:?} #{} {:?} chunk {} epoch {} at {} for {}, {} bytes",
+            h.kind,
+            h.request,
+            h.status,
+            h.chunk,
+            h.epoch,
+            h.offset_bytes,
+            h.length_bytes,
+            payload.len()
+        )
+    };
+    match wire::Frame::decode(frame.clone()).and_then(wire::batch::unpacked) {
+        Ok(messages) => Vec::from_iter(messages.iter().map(describe)).join("; "),
         Err(why) => format!("a bad frame: {why}"),
     }
 }

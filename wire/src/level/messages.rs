@@ -30,6 +30,7 @@ impl Kind {
             CommitNotes => 9,
             UsagePart | Site => 10,
             RelayToMaster | RelayedFrom | PeersHeard => 10,
+            Batch => 11,
         }
     }
 }

@@ -42,6 +42,8 @@ impl Kind {
             RelayedFrom | PeersHeard => Roles::MDS,
             Clock => Roles::MDS.with(Roles::CS),
             Traces | Repair => Roles::ADMIN,
+            // Its messages are judged one by one.
+            Batch => Roles::NONE,
             // The handshake is over.
             Hello | Challenge3 | Proof3 | Welcome | PasswordSalt | PasswordSaltReply | Try
             | TokenTry | TryReply | JoinProof | Right => Roles::NONE,

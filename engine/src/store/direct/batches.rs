@@ -5,7 +5,7 @@ use crate::store::disk::{Disk, File, Op};
 use crate::store::write::{DataOp, WriteKey};
 use shards::{BLOCK_BYTES, Buf, Durability, Io};
 
-const MAX_RUN_BLOCKS: usize = 256;
+const MAX_RUN_BLOCKS: u64 = 256;
 
 pub type BatchKey = usize;
 
@@ -47,13 +47,16 @@ impl Batches {
             self.running.insert_with(|_| Batch { writes, found_no_space: false, runs_left: 0 });
         let mut blocks = self.blocks.drain(..).peekable();
         while let Some((first, bytes)) = blocks.next() {
-            let mut run = io.parts();
-            run.push(bytes);
-            while run.len() < MAX_RUN_BLOCKS
-                && let Some((_, bytes)) = blocks.next_if(|(block, _)| *block == first + run.len() as u64)
+            let (mut run, mut last, mut end) = (io.parts(), bytes, first + 1);
+            while end - first < MAX_RUN_BLOCKS
+                && let Some((_, bytes)) = blocks.next_if(|(block, _)| *block == end)
             {
-                run.push(bytes);
+                end += 1;
+                if !last.try_append(&bytes) {
+                    run.push(std::mem::replace(&mut last, bytes));
+                }
             }
+            run.push(last);
             batch.runs_left += 1;
             let op = Op::Write(DataOp::Direct(key));
             disk.write(io, File::Physical, first * BLOCK_BYTES as u64, run, Durability::Durable, op);

@@ -48,7 +48,11 @@ struct Seen {
 impl Seen {
     /// A job sends no write or discard over the network, so all of these are a guest's.
     fn frame(&mut self, raw: &RawFrame) {
-        let Ok(Frame { head, meta, .. }) = Frame::decode(raw.clone()) else { return };
+        let messages = Frame::decode(raw.clone()).and_then(wire::batch::unpacked);
+        messages.into_iter().flatten().for_each(|message| self.message(message));
+    }
+
+    fn message(&mut self, Frame { head, meta, .. }: Frame) {
         match head.kind {
             Kind::Write | Kind::Discard => {
                 let bytes = head.offset_bytes..head.offset_bytes.saturating_add(head.length_bytes);
