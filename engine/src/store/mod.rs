@@ -603,6 +603,11 @@ impl Store {
         u64::from(self.space.extents.in_use()) * EXTENT_BYTES
     }
 
+    /// Those that map pages name. The others are being written or freed, or serve direct writes in place of the journal.
+    pub fn mapped_bytes(&self) -> u64 {
+        u64::from(self.space.extents.total() - self.space.extents.unnamed()) * EXTENT_BYTES
+    }
+
     /// Bytes that clones save by sharing extents.
     pub fn shared_bytes(&self) -> u64 {
         sharing::shared_extents(&self.chunks, &self.space) * EXTENT_BYTES
@@ -1317,6 +1322,7 @@ impl Store {
         let is_direct = self.direct.is_allowed
             && needs.is_small()
             && self.is_flash()
+            && !self.writeback.meter().has_proved_slow()
             && self.direct.is_wanted(self.chunks.held(op.chunk), op, blocks, self.writes.in_progress())
             && self.direct.finds_blocks(parts!(self, io), &self.admission, (op, blocks), needs);
         self.direct.written_blocks += if is_direct { blocks.len() as u64 } else { 0 };

@@ -14,6 +14,7 @@ const ASSUMED_NS: u64 = 5_000_000;
 const ASSUMED_REQUESTS: u64 = 4;
 /// From this time for a request on, reads go before write-back.
 const SLOW_NS: u64 = 1_000_000;
+const PROOF_REQUESTS: u64 = 32;
 /// A disk that takes this long for each request is faulty, not busy.
 const FAULTY_NS: u64 = 500_000_000;
 /// Earlier measurements lose half their weight after so much busy time, or so many requests.
@@ -88,6 +89,12 @@ impl Meter {
 
     pub fn is_slow(&self) -> bool {
         self.request_ns >= SLOW_NS
+    }
+
+    /// Whether the disk is as slow as a rotating one, whatever it says of itself. The few flushes that follow direct writes don't
+    /// prove that.
+    pub fn has_proved_slow(&self) -> bool {
+        self.request_ns >= 2 * SLOW_NS && self.requests >= PROOF_REQUESTS
     }
 
     pub fn is_faulty(&self) -> bool {

@@ -359,7 +359,11 @@ impl Cluster {
             let Some(shard) = self.world.node::<CsShard>(host) else { continue };
             copied += copied_by(shard);
             if let Some(store) = shard.store().filter(|store| store.is_ready()) {
-                self.jobs.used.insert(host, store.used_bytes());
+                // A guest's direct write takes a second block until the next checkpoint, and no job is the cause.
+                let is_direct = store.direct_stat().written_blocks > 0;
+                self.jobs
+                    .used
+                    .insert(host, if is_direct { store.mapped_bytes() } else { store.used_bytes() });
             }
         }
         self.jobs.peak = self.jobs.peak.max(self.used_bytes());
