@@ -61,6 +61,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (KeepBaseBlocks, Quick, Scenario(super::hard_disks::clones_beside_a_flood), 1),
     (TrustDirectWrites, Quick, Scenario(super::direct_writes::power_fails_in_a_batch), 1),
     (ReuseBlocksEarly, Quick, Scenario(super::direct_writes::power_fails_in_a_batch), 1),
+    (TemplateStaysTogether, Quick, Scenario(super::stretches::template_leaves_its_stretch), 1),
     (IgnoreDeltas, Quick, Usual, 1),
     (CopyLacksDeltas, Quick, Scenario(super::shared_pages::forks_share_map_pages), 1),
     (CopyCountsNothing, Quick, Scenario(super::shared_pages::forks_share_map_pages), 1),

@@ -64,7 +64,7 @@ pub(super) fn write(
 }
 
 /// Waits until nothing is copied any more.
-fn settle(cluster: &mut Cluster) -> Result<(), String> {
+pub(super) fn settle(cluster: &mut Cluster) -> Result<(), String> {
     for _ in 0..30 {
         let before = cluster.filled().full_copies;
         cluster.run_for(QUIET)?;

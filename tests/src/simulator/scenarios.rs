@@ -124,6 +124,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("written-clones-keep-sharing", super::placement::written_clones_keep_sharing),
     ("stretches-stay-together", super::stretches::stretches_stay_together),
     ("clones-begin-their-own-stretches", super::stretches::clones_begin_their_own_stretches),
+    ("template-leaves-its-stretch", super::stretches::template_leaves_its_stretch),
     ("two-drains-begin-at-once", super::placement::two_drains_begin_at_once),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
     ("rack-of-a-full-cluster-is-lost", super::full_cluster::rack_of_a_full_cluster_is_lost),

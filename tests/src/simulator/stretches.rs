@@ -2,13 +2,14 @@
 
 use super::Options;
 use super::cluster::Cluster;
-use super::placement::{create, write};
+use super::placement::{create, settle, write};
 use super::plan::{DiskKind, NetKind, Place, Plan};
+use super::snapshots::{created, creation};
 use client::{Call, ClientCore, Done, WriteHow};
 use mds::MdsNode;
 use shards::Buf;
 use shards::sim::CrashKind;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 use wire::mds_api::{AttrChange, LeaseMode, MdsReply, MdsRequest};
@@ -150,4 +151,42 @@ pub fn clones_begin_their_own_stretches(seed: u64) -> Result<(), String> {
         homes.insert(only_home(cluster, clone, OWN)?);
     }
     if homes.len() > CLONES / 2 { Ok(()) } else { Err(format!("{CLONES} clones write to {homes:?}")) }
+}
+
+/// The chunks that many clones only read are spread, and those of a disk with as many snapshots stay together.
+pub fn template_leaves_its_stretch(seed: u64) -> Result<(), String> {
+    const SERVERS: usize = 12;
+    const MAX_FORKS: usize = 4;
+    let cluster = &mut cluster_of(seed, SERVERS, true)?;
+    cluster.configure("mds.alloc.max_forks", MAX_FORKS as u64)?;
+    let (template, disk) = (thin_disk(cluster, "template")?, thin_disk(cluster, "disk")?);
+    write_at_once(cluster, template, 0..STRETCH)?;
+    write_at_once(cluster, disk, 0..STRETCH)?;
+    cluster.admin("close", |done| Call::Close { file: template, mode: LeaseMode::Write, done })?;
+    for n in 0..MAX_FORKS + 2 {
+        let clone = cluster.open_clone(template, &format!("vm{n}"))?;
+        write_at_once(cluster, clone, 0..1)?;
+        let (file, mode) = (disk, LeaseMode::Write);
+        cluster.admin("close", |done| Call::Close { file, mode, done })?;
+        cluster.run_for(Duration::from_millis(200))?;
+        created(cluster.ask(creation(disk, n as u64 + 1))?)?;
+        cluster.admin("open", |done| Call::Open { file, mode, done })?;
+        write_at_once(cluster, disk, 0..1)?;
+    }
+    settle(cluster)?;
+    let mut fullest = |file| -> Result<usize, String> {
+        let mut counts = BTreeMap::<CsId, usize>::new();
+        for index in 0..STRETCH {
+            let (servers, _) = only_home(cluster, file, index..index + 1)?;
+            servers.into_iter().for_each(|cs| *counts.entry(cs).or_default() += 1);
+        }
+        Ok(counts.into_values().max().unwrap_or(0))
+    };
+    let (of_template, of_disk, mean) = (fullest(template)?, fullest(disk)?, 3 * STRETCH as usize / SERVERS);
+    match of_template <= 2 * mean && of_disk == STRETCH as usize {
+        true => Ok(()),
+        false => {
+            Err(format!("a server has {of_template} of the template's chunks, and {of_disk} of the disk's"))
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //! form large batches (docs/internals/placement.md, "Stretches").
 //!
 //! Invariants:
-//! - it is only a preference among places that are equally good otherwise. No chunk is refused or moved for its sake;
+//! - it is only a preference among places that are equally good otherwise. No chunk is refused or moved to join a stretch;
 //! - nothing is stored: the chunks themselves show where their stretch is;
 //! - a search reads a bounded number of chunks, however large the file is.
 

@@ -5,13 +5,16 @@
 //! - at the limit, the original moves on. Later forks are made on its new servers, and copy nothing;
 //! - forks beyond the limit, which were made while it moved or before, follow in batches;
 //! - a server with far more writes than others gives half of a family's open forks away, also below the limit;
-//! - the replicas of a set take turns as primaries, except for one that leads on its writer's host.
+//! - the replicas of a set take turns as primaries, except for one that leads on its writer's host;
+//! - the chunks that clones only read leave their stretches (`templates.rs`).
 //!
 //! Invariants:
 //! - no fork waits for any of this;
 //! - no move takes a server above the limit, so moves end;
 //! - a move goes to an emptier server, or leaves both within half a margin of the mean, and balancing takes no server above
 //!   the limit. So neither undoes what the other does.
+
+mod templates;
 
 use super::World;
 use super::families::branches;
@@ -26,8 +29,10 @@ use crate::master::chunks::scheduler::Priority;
 use crate::master::chunks::sizes::Cost;
 use crate::state::{ChunkView, State, queries};
 use shards::Timestamp;
+use shards::mutant::{Mutant, on};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use templates::Templates;
 use wire::{ChunkId, CsId};
 
 /// Members that are read for each look that a rule may take.
@@ -58,6 +63,7 @@ pub struct Spread {
     forked: BTreeSet<ChunkId>,
     revisits: BTreeMap<ChunkId, Timestamp>,
     heat: Heat,
+    templates: Templates,
     /// Hot servers: when they were sampled, and about how many of their chunks belong to open files.
     sampled: BTreeMap<CsId, (Timestamp, usize)>,
 }
@@ -192,6 +198,7 @@ impl Spread {
         if !self.has_work() {
             self.forked.clear();
         }
+        self.templates.plan(planner);
     }
 
     fn has_work(&self) -> bool {
@@ -202,6 +209,13 @@ impl Spread {
         let seed = walk.family.seed;
         let was_forked = self.forked.remove(&seed);
         let Some(mut layout) = Layout::of(branches, &walk.counts, planner.world) else { return };
+        if layout.branches.len() > planner.world.max_forks && !on(Mutant::TemplateStaysTogether) {
+            planner
+                .world
+                .state
+                .chunk(walk.family.members[0])
+                .inspect(|first| self.templates.request(first.file));
+        }
         let is_moving = layout.branches.iter().any(|branch| !branch.is_free);
         let mut has_planned = was_forked && layout.move_original(seed, planner);
         has_planned |= (0..MAX_BATCHES).take_while(|_| layout.split(planner)).count() > 0;
@@ -275,15 +289,16 @@ impl Walk {
 
 impl Branch {
     fn all_of(members: Vec<ChunkId>, planner: &Planner<'_, '_>) -> Vec<Branch> {
-        let state = planner.world.state;
-        let branch = |chunks: Vec<ChunkId>| {
-            let tip = state.chunk(*chunks.last()?)?;
-            let mut set = planner.moves.destination(&tip);
-            set.sort_unstable();
-            let is_free = chunks.iter().all(|chunk| planner.is_free(*chunk));
-            Some(Branch { chunks, tip, set, is_free })
-        };
-        branches(members.into_iter(), state).into_iter().filter_map(branch).collect()
+        let all = branches(members.into_iter(), planner.world.state);
+        all.into_iter().filter_map(|chunks| Branch::of(chunks, planner)).collect()
+    }
+
+    fn of(chunks: Vec<ChunkId>, planner: &Planner<'_, '_>) -> Option<Branch> {
+        let tip = planner.world.state.chunk(*chunks.last()?)?;
+        let mut set = planner.moves.destination(&tip);
+        set.sort_unstable();
+        let is_free = chunks.iter().all(|chunk| planner.is_free(*chunk));
+        Some(Branch { chunks, tip, set, is_free })
     }
 }
 
