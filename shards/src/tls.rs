@@ -9,11 +9,11 @@
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, UnbufferedClientConnection};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring as provider};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, UnbufferedServerConnection};
 use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
-use rustls::{ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme};
+use rustls::{CipherSuite, ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme};
 use sha2::{Digest, Sha256};
 use std::sync::{Arc, OnceLock};
 
@@ -62,7 +62,7 @@ struct Shared {
 
 fn shared() -> Result<&'static Shared, String> {
     static SHARED: OnceLock<Result<Shared, String>> = OnceLock::new();
-    SHARED.get_or_init(make_shared).as_ref().map_err(|e| format!("no TLS: {e}"))
+    SHARED.get_or_init(|| make_shared(provider())).as_ref().map_err(|e| format!("no TLS: {e}"))
 }
 
 /// The digest of the certificate that this process shows as a listener.
@@ -70,12 +70,19 @@ pub fn own_certificate() -> Result<[u8; 32], String> {
     Ok(shared()?.certificate)
 }
 
-fn make_shared() -> Result<Shared, String> {
+/// The cheapest cipher comes first. The caller's order decides, so a peer that prefers another one gets that.
+fn provider() -> CryptoProvider {
+    #[allow(deprecated)] // docs/decisions/005
+    let mut provider = ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider
+}
+
+fn make_shared(provider: CryptoProvider) -> Result<Shared, String> {
     let made = rcgen::generate_simple_self_signed([NAME.to_string()]).map_err(|e| e.to_string())?;
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())?;
     let certificate = made.cert.der().clone();
-    #[allow(deprecated)] // docs/decisions/005
-    let provider = Arc::new(provider::default_provider());
+    let provider = Arc::new(provider);
     let fingerprint = fingerprint(&certificate);
     let mut listener = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -214,15 +221,18 @@ impl Tls {
 
     /// Encrypts `plain` and appends it to `outgoing`. The handshake must be complete.
     pub fn seal(&mut self, plain: &[u8], outgoing: &mut Vec<u8>) -> Result<(), String> {
-        let mut nothing = |_: &[u8]| Err("received while sealing".to_string());
-        loop {
-            let progress = match &mut self.side {
-                Side::Caller(c) => sealed(c.process_tls_records(&mut []), plain, outgoing, &mut nothing),
-                Side::Listener(c) => sealed(c.process_tls_records(&mut []), plain, outgoing, &mut nothing),
-            };
-            if progress? {
-                return Ok(());
-            }
+        append(outgoing, |buffer, at| self.seal_at(plain, buffer, at))
+    }
+
+    /// Like [`Tls::seal`], but overwrites `buffer` from `at` on, and returns where the records end. The buffer never
+    /// shrinks: rustls writes only to initialised memory, and a reused one need not be filled with zeros again.
+    pub(crate) fn seal_at(&mut self, plain: &[u8], buffer: &mut Vec<u8>, at: usize) -> Result<usize, String> {
+        if plain.is_empty() {
+            return Ok(at);
+        }
+        match &mut self.side {
+            Side::Caller(c) => encrypt(c.process_tls_records(&mut []), plain, buffer, at),
+            Side::Listener(c) => encrypt(c.process_tls_records(&mut []), plain, buffer, at),
         }
     }
 }
@@ -256,14 +266,14 @@ fn advance<Data>(
                 }
             }
         },
-        Ok(ConnectionState::EncodeTlsData(mut encode)) => {
-            append(outgoing, HANDSHAKE_BYTES, |room| match encode.encode(room) {
+        Ok(ConnectionState::EncodeTlsData(mut encode)) => append(outgoing, |buffer, at| {
+            write_at(buffer, at, HANDSHAKE_BYTES, |room| match encode.encode(room) {
                 Ok(bytes) => Ok(bytes),
                 Err(EncodeError::InsufficientSize(e)) => Err(Short::Needs(e.required_size)),
                 Err(e) => Err(Short::Failed(e.to_string())),
             })
-            .map(|()| Progress::Again)
-        }
+        })
+        .map(|()| Progress::Again),
         Ok(ConnectionState::TransmitTlsData(transmit)) => {
             transmit.done();
             Ok(Progress::Again)
@@ -276,25 +286,23 @@ fn advance<Data>(
     (discard, progress)
 }
 
-/// Handles one state while encrypting; returns true when done.
-fn sealed<Data>(
+/// Writes the records of `plain` to `buffer` from `at` on, and returns their end.
+fn encrypt<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
-    bytes: &[u8],
-    outgoing: &mut Vec<u8>,
-    plain: Plain<'_>,
-) -> Result<bool, String> {
-    if let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state {
-        return append(outgoing, sealed_bytes(bytes.len()), |room| match traffic.encrypt(bytes, room) {
-            Ok(bytes) => Ok(bytes),
-            Err(EncryptError::InsufficientSize(e)) => Err(Short::Needs(e.required_size)),
-            Err(e) => Err(Short::Failed(e.to_string())),
-        })
-        .map(|()| true);
-    }
-    match advance(status, outgoing, plain).1? {
-        Progress::Again => Ok(false),
-        Progress::Blocked | Progress::Established => Err("TLS: sealed before the handshake was over".into()),
-    }
+    plain: &[u8],
+    buffer: &mut Vec<u8>,
+    at: usize,
+) -> Result<usize, String> {
+    // `receive` leaves nothing to be sent, and rustls writes a key update together with the next data. So a working
+    // connection has no other state here.
+    let ConnectionState::WriteTraffic(mut traffic) = status.state.map_err(|e| format!("TLS: {e}"))? else {
+        return Err("TLS: the connection is not established".into());
+    };
+    write_at(buffer, at, sealed_bytes(plain.len()), |room| match traffic.encrypt(plain, room) {
+        Ok(bytes) => Ok(bytes),
+        Err(EncryptError::InsufficientSize(e)) => Err(Short::Needs(e.required_size)),
+        Err(e) => Err(Short::Failed(e.to_string())),
+    })
 }
 
 enum Short {
@@ -302,33 +310,39 @@ enum Short {
     Failed(String),
 }
 
-/// Lets `fill` append to `outgoing`, with room for `guess` bytes, or for as many as it then requests.
-fn append(
-    outgoing: &mut Vec<u8>,
+/// Lets `fill` write to `buffer` from `at` on, with room for `guess` bytes, or for as many as it then requests. Returns
+/// the end of what it wrote.
+fn write_at(
+    buffer: &mut Vec<u8>,
+    at: usize,
     guess: usize,
     mut fill: impl FnMut(&mut [u8]) -> Result<usize, Short>,
-) -> Result<(), String> {
-    let have = outgoing.len();
+) -> Result<usize, String> {
     let mut room = guess;
     loop {
-        outgoing.resize(have + room, 0);
-        match fill(&mut outgoing[have..]) {
-            Ok(bytes) => {
-                outgoing.truncate(have + bytes);
-                return Ok(());
-            }
+        buffer.resize(buffer.len().max(at + room), 0);
+        match fill(&mut buffer[at..]) {
+            Ok(bytes) => return Ok(at + bytes),
             Err(Short::Needs(bytes)) if bytes > room => room = bytes,
             Err(Short::Needs(_)) => return Err("TLS: the buffer never suffices".into()),
-            Err(Short::Failed(why)) => {
-                outgoing.truncate(have);
-                return Err(format!("TLS: {why}"));
-            }
+            Err(Short::Failed(why)) => return Err(format!("TLS: {why}")),
         }
     }
 }
 
+/// Lets `write` write behind the contents of `outgoing`, and drops the room that it has not used.
+fn append(
+    outgoing: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>, usize) -> Result<usize, String>,
+) -> Result<(), String> {
+    let have = outgoing.len();
+    let end = write(outgoing, have);
+    outgoing.truncate(*end.as_ref().unwrap_or(&have));
+    end.map(drop)
+}
+
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Transfers data between both sides in pieces of `piece` bytes until neither has anything to send.
@@ -344,6 +358,16 @@ mod tests {
         fn new(piece: usize) -> Pair {
             let ends = [Tls::caller().unwrap(), Tls::listener().unwrap()];
             Pair { ends, on_the_way: Default::default(), heard: Default::default(), piece }
+        }
+
+        /// After the handshake of a caller with this provider and the usual listener.
+        fn with_caller(provider: CryptoProvider) -> Pair {
+            let config = make_shared(provider).unwrap().caller;
+            let caller = UnbufferedClientConnection::new(config, ServerName::try_from(NAME).unwrap());
+            let mut pair = Pair::new(1 << 20);
+            pair.ends[0].side = Side::Caller(caller.unwrap());
+            pair.carry().unwrap();
+            pair
         }
 
         fn carry(&mut self) -> Result<(), String> {
@@ -378,6 +402,13 @@ mod tests {
         }
     }
 
+    /// A caller and a listener after their handshake.
+    pub(crate) fn established() -> [Tls; 2] {
+        let mut pair = Pair::new(1 << 20);
+        pair.carry().unwrap();
+        pair.ends
+    }
+
     fn bytes(n: usize) -> Vec<u8> {
         (0..n).map(|i| (i * 31 + i / 251) as u8).collect()
     }
@@ -400,6 +431,45 @@ mod tests {
                 pair.heard = Default::default();
             }
         }
+    }
+
+    #[test]
+    fn the_cheapest_cipher_is_used_unless_the_caller_prefers_another() {
+        use CipherSuite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384};
+        #[allow(deprecated)]
+        let of_release_0_9 = ring::default_provider();
+        for (provider, suite) in
+            [(provider(), TLS13_AES_128_GCM_SHA256), (of_release_0_9, TLS13_AES_256_GCM_SHA384)]
+        {
+            let pair = Pair::with_caller(provider);
+            let Side::Caller(caller) = &pair.ends[0].side else { unreachable!() };
+            assert_eq!(caller.negotiated_cipher_suite().unwrap().suite(), suite);
+        }
+    }
+
+    /// rustls changes the keys by itself after 2^24 records, and asks the peer to do the same.
+    #[test]
+    fn both_sides_go_on_when_the_keys_wear_out() {
+        let usual = ring::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().unwrap();
+        let common = rustls::CipherSuiteCommon { confidentiality_limit: 8, ..usual.common };
+        let suite = Box::leak(Box::new(rustls::Tls13CipherSuite { common, ..*usual }));
+        let cipher_suites = vec![rustls::SupportedCipherSuite::Tls13(suite)];
+        let mut pair = Pair::with_caller(CryptoProvider { cipher_suites, ..provider() });
+        let mut sealed_sizes = std::collections::BTreeSet::new();
+        for from in [0, 0, 1].repeat(10) {
+            pair.say(from, &bytes(40_000));
+            sealed_sizes.insert(pair.on_the_way[1 - from].len());
+            pair.carry().unwrap();
+            assert!(std::mem::take(&mut pair.heard[1 - from]) == bytes(40_000));
+        }
+        assert!(sealed_sizes.len() > 1, "no key update was sent");
+    }
+
+    #[test]
+    fn nothing_is_sealed_before_the_handshake() {
+        let mut out = vec![1, 2];
+        assert!(Tls::listener().unwrap().seal(b"secret", &mut out).is_err());
+        assert_eq!(out, [1, 2]);
     }
 
     #[test]
@@ -431,10 +501,10 @@ mod tests {
             pair.carry().unwrap();
             let [Tls { side: Side::Caller(rogue), .. }, mut listener] = pair.ends else { unreachable!() };
             let (secrets, _) = rogue.dangerous_into_kernel_connection().unwrap();
-            let (first, ConnectionTrafficSecrets::Aes256Gcm { key, iv }) = secrets.tx else {
+            let (first, ConnectionTrafficSecrets::Aes128Gcm { key, iv }) = secrets.tx else {
                 panic!("another cipher")
             };
-            let suite = provider::cipher_suite::TLS13_AES_256_GCM_SHA384.tls13().unwrap();
+            let suite = ring::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().unwrap();
             let mut encrypter = suite.aead_alg.encrypter(key, iv);
             let mut sealed = Vec::new();
             for (number, &(typ, bytes)) in (first..).zip(records) {

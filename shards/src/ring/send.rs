@@ -63,7 +63,7 @@ impl Stream {
 pub(super) struct SendOp {
     pub conn: ConnId,
     stream: Stream,
-    /// Sent instead of `stream`: encrypted frames, and any handshake data before them.
+    /// Sent instead of `stream`: encrypted frames, and any handshake data before them. Old bytes may follow.
     sealed: Option<Vec<u8>>,
     /// The size of the frames as they were queued, and of the large payloads among them.
     pub frame_bytes: usize,
@@ -140,27 +140,40 @@ impl SendOp {
         spares: &mut Spares,
     ) -> Result<(), String> {
         let sealed = self.sealed.insert(spares.sealed.pop().unwrap_or_default());
-        sealed.clear();
-        sealed.append(handshake);
-        let mut result = Ok(());
-        let mut seal = |bytes: &[u8]| {
-            if result.is_ok() && !bytes.is_empty() {
-                result = tls.seal(bytes, sealed);
+        if sealed.len() < handshake.len() {
+            sealed.resize(handshake.len(), 0);
+        }
+        sealed[..handshake.len()].copy_from_slice(handshake);
+        let mut end = Ok(handshake.len());
+        handshake.clear();
+        let mut seal = |plain: &[u8]| {
+            if let Ok(at) = end {
+                end = tls.seal_at(plain, sealed, at);
             }
         };
+        // rustls takes one slice at a time, and begins a record for each. So only the ends of parts are collected, and
+        // every record but the last is full.
         let record = &mut spares.record;
-        self.stream.for_each_part(|bytes| {
-            if record.len() + bytes.len() > RECORD_BYTES {
+        self.stream.for_each_part(|mut part| {
+            if !record.is_empty() {
+                let front;
+                (front, part) = part.split_at(part.len().min(RECORD_BYTES - record.len()));
+                record.extend_from_slice(front);
+                if record.len() < RECORD_BYTES {
+                    return;
+                }
                 seal(record);
                 record.clear();
             }
-            if bytes.len() > RECORD_BYTES { seal(bytes) } else { record.extend_from_slice(bytes) }
+            let (whole_records, rest) = part.split_at(part.len() - part.len() % RECORD_BYTES);
+            seal(whole_records);
+            record.extend_from_slice(rest);
         });
         seal(record);
         record.clear();
         self.stream.clear();
-        self.left_bytes = sealed.len();
-        result
+        self.left_bytes = end?;
+        Ok(())
     }
 
     /// The socket has taken so many more bytes.
@@ -175,7 +188,8 @@ impl SendOp {
         let fd = types::Fd(fd);
         let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
         if self.stream.buffers.is_empty() {
-            let rest = &self.sealed.as_ref().unwrap_or(&self.stream.inline)[self.sent_bytes..];
+            let rest =
+                &self.sealed.as_ref().unwrap_or(&self.stream.inline)[self.sent_bytes..][..self.left_bytes];
             return opcode::Send::new(fd, rest.as_ptr(), rest.len() as u32).flags(flags).build();
         }
         self.iovecs.clear();
@@ -211,7 +225,7 @@ pub(super) struct Spares {
     sends: Vec<Box<SendOp>>,
     /// Apart from the sends, because only those in flight need one.
     sealed: Vec<Vec<u8>>,
-    /// Collects short parts, which share a TLS record. Empty between sends.
+    /// Collects the parts that share a TLS record. Empty between sends.
     record: Vec<u8>,
 }
 
@@ -245,7 +259,48 @@ impl Spares {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::count::{CountingAllocator, allocations, count_this_thread};
     use crate::ring::tests::frame;
+    use crate::tls::tests::established;
+
+    #[global_allocator]
+    static ALLOCATOR: CountingAllocator = CountingAllocator;
+
+    #[test]
+    fn records_are_full_and_only_rustls_allocates() {
+        count_this_thread();
+        let [mut caller, mut listener] = established();
+        let mut spares = Spares::default();
+        let blocks: Vec<_> = (0..32).map(|tag| frame(tag, 36, 4096)).collect();
+        let mixed = vec![frame(1, 3000, 40_000), frame(2, 0, 0), frame(3, 0, RECORD_BYTES), frame(4, 5, 7)];
+        let large = vec![frame(5, 1056, 1 << 20)];
+        // The first send gives the buffers their size.
+        for (number, frames) in [&large, &blocks, &mixed, &large].into_iter().enumerate() {
+            let plain: Vec<u8> = frames.iter().flat_map(|frame| frame.parts().concat()).collect();
+            let records = plain.len().div_ceil(RECORD_BYTES);
+            let mut send = spares.take(ConnId(1));
+            frames.iter().for_each(|frame| send.push(frame.clone()));
+            let (mut heard, mut sizes) = (Vec::with_capacity(plain.len()), Vec::with_capacity(records));
+
+            let before = allocations();
+            send.seal(&mut caller, &mut Vec::new(), &mut spares).unwrap();
+            let sealed = &mut send.sealed.as_mut().unwrap()[..send.left_bytes];
+            let used = listener.receive(sealed, &mut Vec::new(), |record| {
+                heard.extend_from_slice(record);
+                sizes.push(record.len());
+                Ok(())
+            });
+            let allocated = (allocations() - before) as usize;
+
+            assert_eq!(used, Ok(send.left_bytes));
+            assert!(heard == plain, "send {number}");
+            assert_eq!(sizes.len(), records, "{sizes:?}");
+            assert!(number == 0 || allocated <= 2 * records, "{allocated} allocations for {records} records");
+            send.advance(send.left_bytes);
+            spares.keep(send);
+            assert!(spares.sealed[0].len() > 1 << 20, "the next large send would fill the buffer again");
+        }
+    }
 
     #[test]
     fn a_send_continues_behind_any_byte() {
