@@ -15,7 +15,7 @@ use crate::shared_frames::SharedFrames;
 use crate::splice::Spliced;
 use crate::tls::{FIRST_BYTE, Tls};
 use base::node::{BodyLength, ConnId, Framing, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
-use base::{Buf, BufMut, PushInPlace};
+use base::{BLOCK_BYTES, Buf, BufMut, PushInPlace};
 use io_uring::{opcode, squeue, types};
 use std::collections::VecDeque;
 use std::os::fd::{BorrowedFd, RawFd};
@@ -28,8 +28,8 @@ const BLOCKS_WIDTH_BYTES: usize = 40 << 10;
 const MAX_WIDTH_BYTES: usize = 160 << 10;
 /// The width grows by this factor when small frames have filled it.
 const WIDENING: usize = 4;
-/// Bytes to receive at once on an encrypted connection: several whole records.
-const SEALED_BYTES: usize = 128 << 10;
+/// The buffer of a new encrypted connection. It widens like staging, so a quiet connection takes little memory.
+const FIRST_SEALED_BYTES: usize = 8 << 10;
 /// IORING_RECVSEND_POLL_FIRST.
 const POLL_FIRST: u16 = 1;
 
@@ -127,10 +127,35 @@ impl Partial {
     }
 }
 
-/// Data of an encrypted connection that was received but not decrypted: `bytes[..have]`.
+/// Data of an encrypted connection that was received but not decrypted: `bytes[START..end]`.
 struct Sealed {
-    bytes: Box<[u8]>,
-    have: usize,
+    bytes: BufMut,
+    end: usize,
+}
+
+impl Sealed {
+    /// The middle of a page. Some CPUs copy 30 times slower if the target lies a few bytes further into its page than
+    /// the source, and both the kernel's data and large allocations tend to begin near the start of a page.
+    const START: usize = BLOCK_BYTES / 2;
+
+    fn new(received: &[u8], width_bytes: usize) -> Sealed {
+        let mut bytes = BufMut::scratch(width_bytes);
+        let end = Self::START + received.len();
+        bytes[Self::START..end].copy_from_slice(received);
+        Sealed { bytes, end }
+    }
+
+    /// Drops the first `used` bytes, and widens the buffer if the receive has filled it.
+    fn discard(&mut self, used: usize) -> Result<(), String> {
+        let rest = Self::START + used..self.end;
+        if self.end == self.bytes.len() && self.end < MAX_WIDTH_BYTES {
+            *self = Sealed::new(&self.bytes[rest], MAX_WIDTH_BYTES.min(self.end * WIDENING));
+        } else {
+            self.bytes.copy_within(rest, Self::START);
+            self.end -= used;
+        }
+        if self.end == self.bytes.len() { Err("TLS: record too long".into()) } else { Ok(()) }
+    }
 }
 
 /// A receive operation, and the state of the stream between two of them.
@@ -173,7 +198,7 @@ impl ReceiveOp {
     #[inline]
     pub fn entry(&mut self, fd: RawFd) -> squeue::Entry {
         let staging = match &self.sealed {
-            Some(sealed) => part(&sealed.bytes[sealed.have..]),
+            Some(sealed) => part(&sealed.bytes[sealed.end..]),
             None => part(&self.staging[self.have..self.width_bytes]),
         };
         let flags = if self.polls_first { POLL_FIRST } else { 0 };
@@ -310,9 +335,9 @@ impl ReceiveOp {
 
     /// From now on all received data is TLS, including what has just arrived in staging.
     pub fn expect_sealed(&mut self, received: usize) {
-        let mut bytes = vec![0; SEALED_BYTES].into_boxed_slice();
-        bytes[..received].copy_from_slice(&self.staging[..received]);
-        self.sealed = Some(Sealed { bytes, have: 0 });
+        // `take_sealed` has yet to count these bytes.
+        self.sealed =
+            Some(Sealed { end: Sealed::START, ..Sealed::new(&self.staging[..received], FIRST_SEALED_BYTES) });
     }
 
     /// Like `take`, for data that `tls` decrypts. Its answers are added to `outgoing`.
@@ -326,8 +351,8 @@ impl ReceiveOp {
     ) -> Result<(), String> {
         let ReceiveOp { staging, have, partial, sealed, .. } = self;
         let sealed = sealed.as_mut().expect("a receive of an encrypted connection");
-        sealed.have += count;
-        let used = tls.receive(&mut sealed.bytes[..sealed.have], outgoing, |mut plain| {
+        sealed.end += count;
+        let used = tls.receive(&mut sealed.bytes[Sealed::START..sealed.end], outgoing, |mut plain| {
             while !plain.is_empty() {
                 let p = match partial {
                     Some(p) => p,
@@ -351,11 +376,29 @@ impl ReceiveOp {
             }
             Ok(())
         })?;
-        sealed.bytes.copy_within(used..sealed.have, 0);
-        sealed.have -= used;
-        if sealed.have == sealed.bytes.len() {
-            return Err("TLS: record too long".into());
+        sealed.discard(used)
+    }
+}
+
+#[cfg(test)]
+mod sealed_tests {
+    use super::*;
+
+    #[test]
+    fn the_buffer_widens_only_when_full_until_a_batch_of_writes_fits() {
+        let mut sealed = Sealed::new(&[1, 2, 3], FIRST_SEALED_BYTES);
+        sealed.discard(1).unwrap();
+        assert_eq!(sealed.bytes[Sealed::START..sealed.end], [2, 3]);
+        assert_eq!(sealed.bytes.len(), FIRST_SEALED_BYTES);
+        for last in 10..20 {
+            sealed.end = sealed.bytes.len();
+            sealed.bytes[sealed.end - 1] = last;
+            sealed.discard(sealed.end - Sealed::START - 1).unwrap();
+            assert_eq!(sealed.bytes[Sealed::START..sealed.end], [last]);
         }
-        Ok(())
+        let room = sealed.bytes.len() - sealed.end;
+        assert!((32 * (BLOCK_BYTES + 256)..MAX_WIDTH_BYTES).contains(&room), "{room}");
+        sealed.end = sealed.bytes.len();
+        assert!(sealed.discard(0).is_err(), "a receive without room would look like the end of the stream");
     }
 }
