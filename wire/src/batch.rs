@@ -16,7 +16,6 @@
 use crate::{BLOCK_BYTES, ChunkId, Epoch, Frame, FrameError, Head, Kind, Status, TraceId};
 use base::batch::{ENTRY_HEAD_BYTES, Entry};
 use base::fields::{u16_at, u32_at, u64_at};
-use base::mutant::{Mutant, on};
 use base::{Buf, ConnId, HEAD_BYTES, Io};
 
 /// A larger message gains little from a shared header, and would delay the others.
@@ -111,11 +110,10 @@ impl Iterator for Messages<'_> {
     fn next(&mut self) -> Option<Frame> {
         let Frame { meta, payload, .. } = self.batch;
         let entry = meta[self.meta_at..].first_chunk::<ENTRY_HEAD_BYTES>()?;
-        let status = if on(Mutant::BatchHasOneStatus) { u16_at(meta, 4) } else { u16_at(entry, 4) };
         let head = Head {
             kind: kind_of(u16_at(entry, 0)).expect("the entries were checked"),
             flags: u16_at(entry, 2),
-            status: Status::from_repr(status).expect("the entries were checked"),
+            status: Status::from_repr(u16_at(entry, 4)).expect("the entries were checked"),
             request: u64_at(entry, 8),
             chunk: ChunkId(u64_at(entry, 16)),
             epoch: Epoch(u32_at(entry, 24)),

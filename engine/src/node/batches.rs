@@ -3,6 +3,7 @@
 
 use super::CsShard;
 use super::accepted::Sender;
+use shards::mutant::{Mutant, on};
 use shards::{ConnId, Io};
 use wire::{Frame, FrameError};
 
@@ -15,7 +16,11 @@ impl CsShard {
     ) -> Result<(), FrameError> {
         let messages = wire::batch::messages(batch)?;
         self.accepted.note_batch(conn);
-        if let Some(Sender::Trusted(client)) = self.accepted.sender(conn) {
+        let sender = match self.accepted.sender(conn) {
+            Some(Sender::Limited(..)) if on(Mutant::BatchSkipsPermits) => Some(Sender::Trusted(None)),
+            sender => sender,
+        };
+        if let Some(Sender::Trusted(client)) = sender {
             for request in messages {
                 self.request_of(io, client, conn, request);
                 self.take_outcomes(io);

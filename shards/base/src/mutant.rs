@@ -139,8 +139,8 @@ pub enum Mutant {
     TrustDirectWrites,
     /// A block that a direct write has replaced is free at once, although the journal still names it.
     ReuseBlocksEarly,
-    /// All answers in a batch get the status of the first.
-    BatchHasOneStatus,
+    /// The requests of a confined client need no permit if they come in a batch.
+    BatchSkipsPermits,
     /// The copy of a shared map page lacks the changes that the delta log has of that page.
     CopyLacksDeltas,
     /// The copy of a shared map page does not count as a reference to its extents.

@@ -18,6 +18,7 @@ use base::node::{BodyLength, ConnId, Framing, HEAD_BYTES, MARKER_FIRST_BYTE, Raw
 use base::{BLOCK_BYTES, Buf, BufMut, PushInPlace};
 use io_uring::{opcode, squeue, types};
 use std::collections::VecDeque;
+use std::ops::{Deref, DerefMut};
 use std::os::fd::{BorrowedFd, RawFd};
 
 /// The width of staging on a new connection.
@@ -127,31 +128,54 @@ impl Partial {
     }
 }
 
-/// Data of an encrypted connection that was received but not decrypted: `bytes[START..end]`.
+/// A buffer for the kernel's copies, which begins in the middle of a page. Some CPUs copy 30 times slower if the target lies
+/// a few bytes further into its page than the source, and both the kernel's data and allocations begin near the start of one.
+struct Staging(BufMut);
+
+impl Staging {
+    const START: usize = BLOCK_BYTES / 2;
+
+    fn new(received: &[u8], width_bytes: usize) -> Staging {
+        let mut staging = Staging(BufMut::scratch(Self::START + width_bytes));
+        staging[..received.len()].copy_from_slice(received);
+        staging
+    }
+}
+
+impl Deref for Staging {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        &self.0[Self::START..]
+    }
+}
+
+impl DerefMut for Staging {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.0[Self::START..]
+    }
+}
+
+/// Data of an encrypted connection that was received but not decrypted: `bytes[..end]`.
 struct Sealed {
-    bytes: BufMut,
+    bytes: Staging,
     end: usize,
 }
 
 impl Sealed {
-    /// The middle of a page. Some CPUs copy 30 times slower if the target lies a few bytes further into its page than
-    /// the source, and both the kernel's data and large allocations tend to begin near the start of a page.
-    const START: usize = BLOCK_BYTES / 2;
-
     fn new(received: &[u8], width_bytes: usize) -> Sealed {
-        let mut bytes = BufMut::scratch(width_bytes);
-        let end = Self::START + received.len();
-        bytes[Self::START..end].copy_from_slice(received);
-        Sealed { bytes, end }
+        Sealed { bytes: Staging::new(received, width_bytes), end: received.len() }
     }
 
     /// Drops the first `used` bytes, and widens the buffer if the receive has filled it.
     fn discard(&mut self, used: usize) -> Result<(), String> {
-        let rest = Self::START + used..self.end;
+        let rest = used..self.end;
         if self.end == self.bytes.len() && self.end < MAX_WIDTH_BYTES {
             *self = Sealed::new(&self.bytes[rest], MAX_WIDTH_BYTES.min(self.end * WIDENING));
         } else {
-            self.bytes.copy_within(rest, Self::START);
+            self.bytes.copy_within(rest, 0);
             self.end -= used;
         }
         if self.end == self.bytes.len() { Err("TLS: record too long".into()) } else { Ok(()) }
@@ -161,7 +185,7 @@ impl Sealed {
 /// A receive operation, and the state of the stream between two of them.
 pub(super) struct ReceiveOp {
     pub conn: ConnId,
-    staging: Vec<u8>,
+    staging: Staging,
     /// The next receive uses no more of `staging` than this.
     width_bytes: usize,
     /// Unparsed bytes are `staging[..have]`.
@@ -182,7 +206,7 @@ impl ReceiveOp {
     pub fn new(conn: ConnId) -> Self {
         ReceiveOp {
             conn,
-            staging: vec![0; FIRST_WIDTH_BYTES],
+            staging: Staging::new(&[], FIRST_WIDTH_BYTES),
             width_bytes: FIRST_WIDTH_BYTES,
             have: 0,
             partial: None,
@@ -303,7 +327,7 @@ impl ReceiveOp {
             self.staging.copy_within(unparsed, 0);
         }
         if self.staging.len() < self.width_bytes {
-            self.staging.resize(self.width_bytes, 0);
+            self.staging = Staging::new(&self.staging[..self.have], self.width_bytes);
         }
         Ok(())
     }
@@ -336,8 +360,7 @@ impl ReceiveOp {
     /// From now on all received data is TLS, including what has just arrived in staging.
     pub fn expect_sealed(&mut self, received: usize) {
         // `take_sealed` has yet to count these bytes.
-        self.sealed =
-            Some(Sealed { end: Sealed::START, ..Sealed::new(&self.staging[..received], FIRST_SEALED_BYTES) });
+        self.sealed = Some(Sealed { end: 0, ..Sealed::new(&self.staging[..received], FIRST_SEALED_BYTES) });
     }
 
     /// Like `take`, for data that `tls` decrypts. Its answers are added to `outgoing`.
@@ -352,7 +375,7 @@ impl ReceiveOp {
         let ReceiveOp { staging, have, partial, sealed, .. } = self;
         let sealed = sealed.as_mut().expect("a receive of an encrypted connection");
         sealed.end += count;
-        let used = tls.receive(&mut sealed.bytes[Sealed::START..sealed.end], outgoing, |mut plain| {
+        let used = tls.receive(&mut sealed.bytes[..sealed.end], outgoing, |mut plain| {
             while !plain.is_empty() {
                 let p = match partial {
                     Some(p) => p,
@@ -388,16 +411,16 @@ mod sealed_tests {
     fn the_buffer_widens_only_when_full_until_a_batch_of_writes_fits() {
         let mut sealed = Sealed::new(&[1, 2, 3], FIRST_SEALED_BYTES);
         sealed.discard(1).unwrap();
-        assert_eq!(sealed.bytes[Sealed::START..sealed.end], [2, 3]);
+        assert_eq!(sealed.bytes[..sealed.end], [2, 3]);
         assert_eq!(sealed.bytes.len(), FIRST_SEALED_BYTES);
         for last in 10..20 {
             sealed.end = sealed.bytes.len();
             sealed.bytes[sealed.end - 1] = last;
-            sealed.discard(sealed.end - Sealed::START - 1).unwrap();
-            assert_eq!(sealed.bytes[Sealed::START..sealed.end], [last]);
+            sealed.discard(sealed.end - 1).unwrap();
+            assert_eq!(sealed.bytes[..sealed.end], [last]);
         }
         let room = sealed.bytes.len() - sealed.end;
-        assert!((32 * (BLOCK_BYTES + 256)..MAX_WIDTH_BYTES).contains(&room), "{room}");
+        assert!((32 * (BLOCK_BYTES + 256)..=MAX_WIDTH_BYTES).contains(&room), "{room}");
         sealed.end = sealed.bytes.len();
         assert!(sealed.discard(0).is_err(), "a receive without room would look like the end of the stream");
     }

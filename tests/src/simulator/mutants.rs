@@ -214,6 +214,7 @@ const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (EdgeIsNotClaimed, Quick, Scenario(lane_races::appends_meet_other_changes), 1),
     (EdgeOutlastsWrite, Quick, Scenario(lane_races::appends_meet_other_changes), 1),
     (EdgeOutlastsLease, Quick, Scenario(lane_races::appends_meet_other_changes), 1),
+    (BatchSkipsPermits, Quick, Scenario(super::file_leaves_subtree), 1),
     (KeepOldPermits, Quick, Scenario(super::file_leaves_subtree), 1),
     (DirtySecondaryReads, Quick, Scenario(near::a_write_reaches_one_secondary), 1),
     (TrustAnySecondary, Quick, Scenario(near::a_secondary_is_an_old_copy), 1),

@@ -43,7 +43,8 @@ impl Node for Prober {
             }
             Event::Frame { conn, frame } => {
                 let Some((probe, greeting)) = self.asked.get_mut(&conn) else { return };
-                let frame = Frame::decode(frame).expect("a whole frame");
+                let frame =
+                    Frame::decode(frame).and_then(wire::batch::unpacked).expect("a whole frame").remove(0);
                 if greeting.may_send() && frame.head.chunk == probe.request.head.chunk {
                     let (probe, _) = self.asked.remove(&conn).expect("looked at above");
                     io.close(conn);
@@ -53,7 +54,7 @@ impl Node for Prober {
                     Ok(Step::Send(next)) => {
                         io.send(conn, next.encode());
                         if greeting.may_send() {
-                            io.send(conn, probe.request.encode());
+                            wire::batch::send(io, conn, probe.request.clone(), true);
                         }
                     }
                     Ok(Step::Finished { .. }) => {}
