@@ -15,8 +15,20 @@ use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, BlockCrc};
 
 /// The files of a shard that faults choose from.
-const FILES: [&str; 11] =
-    ["data", "maps", "index", "units", "shares", "journal", "checksums", "deltas", "bases", "links", "pairs"];
+const FILES: [&str; 12] = [
+    "data",
+    "maps",
+    "index",
+    "units",
+    "shares",
+    "journal",
+    "checksums",
+    "deltas",
+    "bases",
+    "links",
+    "pairs",
+    "remap",
+];
 
 /// What happens to the disk of the untrusted server, or to all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

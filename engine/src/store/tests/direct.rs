@@ -393,6 +393,37 @@ fn a_damaged_remap_table_is_rewritten_from_memory_or_refused_at_a_start() {
 }
 
 #[test]
+fn an_old_zeroed_or_empty_remap_table_is_refused() {
+    let mut guest = Guest::new(1);
+    let [old, new] = [0, 1].map(|_| {
+        guest.overwrite(320, DEPTH);
+        guest.b.write_tables();
+        guest.b.io.crash_copy(CrashKind::Power, 1)
+    });
+    let old = stale::contents(&old, "remap");
+    for bytes in [&old[..], &vec![0; old.len()], &[]] {
+        let disk = stale::replace(&new, "remap", bytes);
+        let refused = Bench::open(TestIo::with_disk(disk, 1), &guest.b.config).broken;
+        assert!(refused.as_ref().is_some_and(|why| why.contains("corrupt")), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_block_that_waits_in_memory_does_not_keep_the_buffer_of_its_batch() {
+    let mut b = Bench::open(TestIo::new(1), &config());
+    let batch = Buf::from_slice(&[7; 32 * BLOCK_BYTES]);
+    let payload = batch.slice(BLOCK_BYTES..3 * BLOCK_BYTES);
+    let version = WriteVersion { epoch: Epoch(1), sequence: Sequence(1), ..WriteVersion::default() };
+    let (chunk, crcs) = (ChunkId(1).into(), wire::data::block_crcs(&payload).collect());
+    let op = WriteOp { chunk, version, offset_bytes: 0, payload, crcs, is_owed: false, is_last: false };
+    b.store.write(&mut b.io, Ticket(0), op);
+    b.ok(0);
+    assert_eq!(b.store.chunks.backlog.in_memory, 2);
+    assert!(batch.try_into_mut().is_ok());
+    assert_eq!(b.read(1, 0, 2).unwrap(), [7, 7]);
+}
+
+#[test]
 fn a_snapshot_keeps_its_blocks_and_frees_them_with_itself() {
     let mut guest = Guest::new(1);
     guest.overwrite(1024, DEPTH);
