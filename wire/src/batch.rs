@@ -14,9 +14,9 @@
 //! Invariant: a batch yields only messages that could have come as frames of their own, so no check can be evaded by it.
 
 use crate::{BLOCK_BYTES, ChunkId, Epoch, Frame, FrameError, Head, Kind, Status, TraceId};
-use base::batch::{ENTRY_HEAD_BYTES, Entry};
+use base::batch::{self, Batch, ENTRY_HEAD_BYTES, Entry};
 use base::fields::{u16_at, u32_at, u64_at};
-use base::{Buf, ConnId, HEAD_BYTES, Io};
+use base::{Buf, ConnId, HEAD_BYTES, Io, RawFrame};
 
 /// A larger message gains little from a shared header, and would delay the others.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
@@ -87,6 +87,10 @@ pub struct Messages<'a> {
 /// Checks all entries of a [`Kind::Batch`] first, so that nothing of a malformed one is carried out.
 #[inline]
 pub fn messages(batch: &Frame) -> Result<Messages<'_>, FrameError> {
+    // A batch is handled in one event, and each of its messages keeps all of it alive.
+    if batch.meta.len() > batch::MAX_META_BYTES || batch.payload.len() > batch::MAX_PAYLOAD_BYTES {
+        return Err(FrameError::Lengths);
+    }
     let (mut rest, mut payload_bytes) = (&batch.meta[..], 0);
     loop {
         let (head, behind) = rest.split_first_chunk::<ENTRY_HEAD_BYTES>().ok_or(FrameError::Lengths)?;
@@ -133,6 +137,13 @@ fn take(from: &Buf, at: &mut usize, bytes: usize) -> Buf {
     if bytes == 0 { Buf::empty() } else { from.slice(*at - bytes..*at) }
 }
 
+/// For tests of receivers: a batch of these messages, whether they suit one or not.
+pub fn packed(messages: &[Frame]) -> RawFrame {
+    let mut batch = Batch::default();
+    messages.iter().for_each(|frame| batch.push(&entry(frame)));
+    batch.end_as_frame()
+}
+
 /// For observers: the messages of a batch, or any other frame by itself.
 pub fn unpacked(frame: Frame) -> Result<Vec<Frame>, FrameError> {
     if frame.head.kind == Kind::Batch { Ok(messages(&frame)?.collect()) } else { Ok(vec![frame]) }
@@ -141,7 +152,6 @@ pub fn unpacked(frame: Frame) -> Result<Vec<Frame>, FrameError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::batch::Batch;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -166,9 +176,7 @@ mod tests {
     }
 
     fn batch_of(sent: &[Frame]) -> Frame {
-        let mut batch = Batch::default();
-        sent.iter().for_each(|frame| batch.push(&entry(frame)));
-        let raw = batch.end_as_frame();
+        let raw = packed(sent);
         assert_eq!(crate::framing(&raw.head).unwrap().payload_bytes, raw.payload.len());
         Frame::decode(raw).unwrap()
     }
@@ -203,6 +211,16 @@ mod tests {
             assert_eq!(unpacked(batch), Err(FrameError::Kind(kind as u16)));
         }
         assert_eq!(unpacked(Frame::bare(Head::new(Kind::Batch, 0))), Err(FrameError::Lengths));
+    }
+
+    #[test]
+    fn a_batch_is_no_larger_than_a_sender_makes_it() {
+        let read = Frame::bare(Head::new(Kind::Read, 1));
+        let write = Frame::new(Head::new(Kind::Write, 1), &[], Buf::from_slice(&[1; BLOCK_BYTES]));
+        for (message, most) in [(read, 341), (write, 32)] {
+            let count = |sent| unpacked(batch_of(&vec![message.clone(); sent])).map(|got| got.len());
+            assert_eq!([most, most + 1].map(count), [Ok(most), Err(FrameError::Lengths)]);
+        }
     }
 
     #[test]

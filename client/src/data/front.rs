@@ -3,7 +3,7 @@
 
 use super::lane::Lane;
 use super::ports::Port;
-use super::request::{Completion, LaneCall, LaneMessage, Op, Post, Request};
+use super::request::{Completion, LaneCall, LaneMessage, Op, Outcome, Post, Request};
 use crate::call::{Call, Handle, WriteHow};
 use crate::config::TICK;
 use crate::{ClientCore, Volume};
@@ -112,6 +112,16 @@ impl<'a> Queue<'a> {
 
     #[inline]
     pub fn completion(&mut self) -> Option<Completion> {
+        let Completion { tag, result } = self.brief_completion()?;
+        let detached = |outcome| {
+            if let Outcome::Data(data) = outcome { Outcome::Data(data.detached()) } else { outcome }
+        };
+        Some(Completion { tag, result: result.map(detached) })
+    }
+
+    /// Saves a copy for a front end that drops the data at once. A small read keeps the buffer of its whole batch alive.
+    #[inline]
+    pub fn brief_completion(&mut self) -> Option<Completion> {
         self.host.lane().ports.completion(self.port)
     }
 

@@ -219,7 +219,7 @@ impl Served {
     }
 
     fn answer_completed(&mut self, queue: &mut Queue<'_>) {
-        while let Some(Completion { tag, result }) = queue.completion() {
+        while let Some(Completion { tag, result }) = queue.brief_completion() {
             let Submitted { file, len, .. } = self.submitted.remove(&tag).expect("a request completes once");
             self.has_served = true;
             match result {

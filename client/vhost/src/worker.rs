@@ -182,7 +182,7 @@ impl Storage for OnLane<'_, '_> {
     }
 
     fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)> {
-        let completion = self.lane.completion()?;
+        let completion = self.lane.brief_completion()?;
         let data = |outcome| if let Outcome::Data(data) = outcome { data } else { Buf::empty() };
         Some((completion.tag as u16, completion.result.map(data)))
     }

@@ -188,7 +188,7 @@ impl FrontEnd for Worker {
     }
 
     fn turn(&mut self, lane: &mut client::Queue<'_>, _: bool) -> bool {
-        while let Some(client::Completion { tag, result }) = lane.completion() {
+        while let Some(client::Completion { tag, result }) = lane.brief_completion() {
             self.complete(tag as u16, result);
         }
         self.backlog.extend(std::iter::from_fn(|| self.queue.next_request()));

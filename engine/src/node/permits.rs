@@ -228,6 +228,8 @@ impl Tenant {
         if self.waiting.len() >= MAX_WAITING || bytes > MAX_WAITING_BYTES {
             return Some(Verdict::Refuse(conn, frame.head, Status::Busy));
         }
+        let frame =
+            Frame { head: frame.head, meta: frame.meta.detached(), payload: frame.payload.detached() };
         self.waiting.push(Waiting { conn, frame, question: None });
         None
     }

@@ -7,8 +7,8 @@ use crate::node::{HEAD_BYTES, RawFrame};
 /// Bytes of the fixed part of an entry.
 pub const ENTRY_HEAD_BYTES: usize = 48;
 /// The receiver begins no request before it has the whole batch. So much takes 100 us at 10 Gb/s.
-const MAX_PAYLOAD_BYTES: usize = 128 << 10;
-const MAX_META_BYTES: usize = 16 << 10;
+pub const MAX_PAYLOAD_BYTES: usize = 128 << 10;
+pub const MAX_META_BYTES: usize = 16 << 10;
 
 /// Makes the header of a batch from its metadata and the length of its payload.
 pub type BatchHead = fn(meta: &[u8], payload_bytes: usize) -> [u8; HEAD_BYTES];

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 /// Far longer than it takes on an idle machine.
 const SOON: Duration = Duration::from_secs(60);
-/// The magic and the protocol with which handshakes, reads and writes begin. The four bytes of the magic alone turn up by
+/// The magic and the protocol with which handshakes and large requests begin. The four bytes of the magic alone turn up by
 /// chance in this much ciphertext.
 const FRAME: &[u8] = b"PSF1\x02\0";
+/// The same for batches of small requests.
+const BATCH: &[u8] = b"PSF1\x0b\0";
 
 /// Writes a file full of `mark` through one mount and reads it through the other.
 fn write_and_read(c: &Cluster, name: &str, mark: &str) {
@@ -49,30 +51,33 @@ fn nothing_is_readable_on_the_wire_once_the_cluster_encrypts() {
     assert!(load.progresses(300, SOON), "the load does not begin{}", c.logs());
     let (plain_name, plain_mark) = ("a-name-before", "what is written in the open. ");
     let (name, mark) = ("a-name-after", "what is written in secret. ");
-    for bytes in [FRAME, plain_name.as_bytes(), plain_mark.as_bytes(), name.as_bytes(), mark.as_bytes()] {
+    for bytes in
+        [FRAME, BATCH, plain_name.as_bytes(), plain_mark.as_bytes(), name.as_bytes(), mark.as_bytes()]
+    {
         c.switch.watch_for(bytes);
     }
     c.switch.watch_for(PASSWORD.as_bytes());
     write_and_read(&c, plain_name, plain_mark);
-    for bytes in [FRAME, plain_name.as_bytes(), plain_mark.as_bytes()] {
+    for bytes in [FRAME, BATCH, plain_name.as_bytes(), plain_mark.as_bytes()] {
         assert!(c.switch.seen(bytes) > 0, "this test would not see {:?}", String::from_utf8_lossy(bytes));
     }
 
     load.reset_longest();
     c.admin(&["set-config", "net.encrypt=on"]).ok();
     assert!(load.progresses(500, SOON), "nothing goes on over TLS{}", c.logs());
+    let plain_frames = || c.switch.seen(FRAME) + c.switch.seen(BATCH);
     // Run no commands meanwhile: their first frames are plain, as they don't know of TLS yet.
     wait_until("the last plain frame", SOON, || {
-        let before = c.switch.seen(FRAME);
+        let before = plain_frames();
         assert!(load.progresses(200, SOON), "nothing goes on over TLS{}", c.logs());
         std::thread::sleep(Duration::from_secs(2));
-        c.switch.seen(FRAME) == before
+        plain_frames() == before
     });
     println!("while it changed over: {:?}", load.report());
-    let (seen_before, done_before) = (c.switch.seen(FRAME), load.report());
+    let (seen_before, done_before) = (plain_frames(), load.report());
     write_and_read(&c, name, mark);
     assert!(load.progresses(1000, SOON), "nothing goes on over TLS{}", c.logs());
-    assert_eq!(c.switch.seen(FRAME), seen_before, "plain frames though all is encrypted, {done_before:?}");
+    assert_eq!(plain_frames(), seen_before, "plain frames though all is encrypted, {done_before:?}");
     c.wait_healthy(SOON);
 
     // Restarted servers and new commands still connect.

@@ -65,8 +65,11 @@ impl Client {
         head.request = self.next_request;
         head.chunk = self.chunk;
         head.epoch = Epoch(1);
-        self.conn.send(&Frame::data(head, meta, payload).encode()).unwrap();
-        let answer = Frame::decode(self.conn.receive(TIMEOUT).unwrap()).unwrap();
+        let request = Frame::data(head, meta, payload);
+        let is_small = request.payload.len() <= BLOCK_BYTES;
+        self.conn.send(&if is_small { wire::batch::packed(&[request]) } else { request.encode() }).unwrap();
+        let answer = Frame::decode(self.conn.receive(TIMEOUT).unwrap()).and_then(wire::batch::unpacked);
+        let answer = answer.unwrap().remove(0);
         assert_eq!((answer.head.status, answer.head.request), (Status::Ok, self.next_request));
         answer
     }

@@ -94,7 +94,7 @@ impl Meter {
     /// Whether the disk is as slow as a rotating one, whatever it says of itself. The few flushes that follow direct writes don't
     /// prove that.
     pub fn has_proved_slow(&self) -> bool {
-        self.request_ns >= 2 * SLOW_NS && self.requests >= PROOF_REQUESTS
+        self.request_ns >= 2 * SLOW_NS && (self.requests >= PROOF_REQUESTS || self.busy_ns >= HALF_LIFE_NS)
     }
 
     pub fn is_faulty(&self) -> bool {

@@ -81,7 +81,10 @@ fn spread_window(file: FileId, first: u32, planner: &mut Planner<'_, '_>) -> boo
         if !planner.moves.takes_more(Priority::Rebalance) || planner.look().is_none() {
             return false;
         }
-        layout.relocate(&[at], &leavers, &|_| true, planner);
+        // The others have the same servers, and would find none either.
+        if layout.relocate(&[at], &leavers, &|_| true, planner).is_none() {
+            break;
+        }
     }
     true
 }
