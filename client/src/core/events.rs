@@ -209,6 +209,7 @@ pub fn tick(cx: &mut Context) {
         requests::standby::tick,
         lock::tick,
         delegate::tick,
+        requests::estimate::tick,
         survey::log_long_waits,
     ];
     for job in jobs {

@@ -4,7 +4,7 @@ use crate::common::{Cluster, wait_until};
 use client::ClientConfig;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
 use wire::mds_api::LeaseMode;
 
@@ -162,4 +162,61 @@ fn files_of_a_tree_are_made_without_asking_though_its_directories_are_small() {
         assert!(file.read_at(0, 10_000).expect("read")[..] == contents(name), "{name} is not whole");
     }
     c.down();
+}
+
+/// As `rsync -a` does it: a directory gets its mode while it is empty, and each file is renamed when it is complete.
+#[test]
+fn a_file_that_is_renamed_into_place_costs_two_requests_and_outlives_the_mount() {
+    const FILES: u64 = 40;
+    let c = crate::semantics::small_with_writeback("renamed");
+    c.admin(&["set-config", "mds.lease.timeout=4000"]); // The killed mount has its files for that long.
+    let (mut made, mut number) = (Vec::new(), 0);
+    wait_until("a file to need fewer than three requests", Duration::from_secs(20), || {
+        number += 1;
+        fs::create_dir(c.mnt(&format!("d{number}"))).expect("made");
+        fs::set_permissions(c.mnt(&format!("d{number}")), Permissions::from_mode(0o750)).expect("set");
+        let before = requests(&c);
+        for name in (0..FILES).map(|file| format!("d{number}/{file}")) {
+            let temporary = c.mnt(&format!("{name}.tmp"));
+            fs::write(&temporary, contents(&name)).expect("written");
+            fs::set_permissions(&temporary, Permissions::from_mode(0o640)).expect("set");
+            fs::rename(&temporary, c.mnt(&name)).expect("renamed");
+            made.push(name);
+        }
+        requests(&c) - before < 3 * FILES
+    });
+    c.kill("mount");
+    c.up_with(&[]);
+    assert_eq!(fs::read_dir(c.mnt(&format!("d{number}"))).expect("listed").count() as u64, FILES);
+    for name in &made {
+        assert!(fs::read(c.mnt(name)).expect("there") == contents(name), "{name} is not whole");
+        assert_eq!(fs::metadata(c.mnt(name)).expect("there").permissions().mode() & 0o777, 0o640);
+    }
+}
+
+/// As `git add` does it: each file is linked to its name, in one of many directories.
+#[test]
+fn a_file_that_is_linked_into_place_costs_three_requests_and_is_whole_for_others() {
+    const FILES: u64 = 48;
+    let c = crate::semantics::small_with_writeback("linked");
+    (0..4).for_each(|number| fs::create_dir(c.mnt(&format!("d{number}"))).expect("made"));
+    let mut made = Vec::new();
+    wait_until("a file to need fewer than four requests", Duration::from_secs(20), || {
+        let before = requests(&c);
+        for number in made.len()..made.len() + FILES as usize {
+            let name = format!("d{}/{number}", number % 4);
+            let temporary = c.mnt(&format!("{name}.tmp"));
+            fs::write(&temporary, contents(&name)).expect("written");
+            fs::hard_link(&temporary, c.mnt(&name)).expect("linked");
+            fs::remove_file(&temporary).expect("removed");
+            made.push(name);
+        }
+        requests(&c) - before < 4 * FILES
+    });
+    let other = other(&c);
+    for name in made.iter().rev().take(FILES as usize) {
+        let file = other.open(name, LeaseMode::Read).unwrap_or_else(|e| panic!("{name}: {e}"));
+        assert!(file.read_at(0, 10_000).expect("read")[..] == contents(name), "{name} is not whole");
+        assert_eq!(fs::metadata(c.mnt(name)).expect("there").nlink(), 1);
+    }
 }

@@ -81,6 +81,48 @@ fn a_thin_image_shows_the_space_of_its_data_on_all_hosts() {
 }
 
 #[test]
+fn a_thin_file_does_not_look_full_before_its_chunks_are_counted() {
+    const EXTENT: u64 = 64 << 10;
+    for start in [small, small_with_writeback] {
+        let c = start("thin-new");
+        let other = Mount::new(&c, "other", &[]);
+        let write = |file: &File, offset| file.write_all_at(&pattern(1, 1), offset).expect("written");
+        let shows = |name: &str, file: File, bytes: u64| {
+            let here = file.metadata().expect("there").blocks() * 512;
+            assert!(here <= bytes, "{name} takes {here} bytes while it is open");
+            drop(file);
+            assert_eq!([used_bytes(&other.file(name)), used_bytes(&c.mnt(name))], [bytes; 2], "{name}");
+        };
+        let grown = open(&c.mnt("grown"));
+        grown.set_len(32 * MIB).expect("grown");
+        write(&grown, 0);
+        shows("grown", grown, EXTENT);
+
+        // As `tar -S` does, here in a row of new files.
+        fs::create_dir(c.mnt("d")).expect("made");
+        (0..8).for_each(|n| fs::write(c.mnt(&format!("d/{n}")), "small").expect("written"));
+        let sought = open(&c.mnt("d/sought"));
+        [0, 30 * MIB].into_iter().for_each(|offset| write(&sought, offset));
+        shows("d/sought", sought, 2 * EXTENT);
+
+        // A further chunk of a file that the master knows to be thin.
+        c.admin(&["volume", "create", "/volume", "128M"]);
+        for (chunk, bytes) in [(0, EXTENT), (1, 2 * EXTENT)] {
+            let volume = open(&c.mnt("volume"));
+            write(&volume, chunk * 64 * MIB);
+            shows("volume", volume, bytes);
+        }
+
+        // Lanes serve most of these writes, and the file must not look thin for that.
+        let filled = open(&c.mnt("filled"));
+        filled.set_len(4 * MIB).expect("grown");
+        let line = "dd if=/dev/urandom of=filled bs=64k count=64 oflag=direct conv=notrunc status=none";
+        run_command(Command::new("sh").args(["-c", line]).current_dir(c.mnt(""))).ok();
+        shows("filled", filled, 4 * MIB);
+    }
+}
+
+#[test]
 fn an_open_image_shows_its_space_and_only_discards_drop_its_chunks() {
     let c = small("thin-open");
     let image = open(&c.mnt("image"));

@@ -14,12 +14,14 @@
 //! | [`flocks`] | locks of programs (flock) |
 //! | [`handover`] | whether its writers stand by while another host has the lease |
 //! | [`discards`] | chunks that discards may have emptied |
+//! | [`estimate`] | how much data it has, until that is counted |
 //! | [`record`], [`table`] | the file in the takeover log; all open files |
 
 mod changes;
 mod coherence;
 mod discards;
 mod edges;
+mod estimate;
 mod flocks;
 mod forks;
 mod growth;
@@ -80,6 +82,7 @@ pub struct File {
     pub flocks: flocks::Flocks<RequestId>,
     pub handover: handover::Handover,
     pub discards: discards::Discards,
+    pub estimate: estimate::Estimate,
     /// The last chunk came from another file, and may hold its data behind the end of this one.
     pub has_foreign_tail: bool,
     pub record: record::FileRecord,
@@ -140,6 +143,14 @@ impl File {
 
     pub fn max_bytes(&self) -> u64 {
         self.chunk_bytes() * u64::from(u32::MAX)
+    }
+
+    /// A change has ended at `end`.
+    pub fn written(&mut self, end: u64, now: Timestamp, wall_ns: i64) {
+        if end > self.size.bytes() {
+            self.estimate.note_growth(now);
+        }
+        self.size.written(end, now, wall_ns);
     }
 
     /// Forgets the maps of the chunks from `first` on.
@@ -210,7 +221,8 @@ impl File {
     fn awaits_tick(&self) -> bool {
         let is_untold = self.size.is_dirty() || self.size.dirty_mtime().is_some();
         let is_without_lease = self.lease.is_shared_read() || self.handover.claim().is_some();
-        is_untold || is_without_lease || !self.writeback.is_empty() || !self.users.openers().is_empty()
+        let has_waiting = !self.writeback.is_empty() || !self.users.openers().is_empty();
+        is_untold || is_without_lease || has_waiting || self.estimate.is_in_use()
     }
 
     /// Which `open`s the lease is enough for.
@@ -293,7 +305,7 @@ impl File {
         // A writer's only data may be in mapped pages, of which this client knows nothing either.
         let may_have_data = self.size.is_dirty() || self.users.has_writers() && self.size.bytes() > 0;
         let least_bytes = if may_have_data { BLOCK_BYTES as u64 } else { 0 };
-        let allocated_bytes = self.attr.allocated_bytes.max(least_bytes);
+        let allocated_bytes = self.within_estimate(self.attr.allocated_bytes).max(least_bytes);
         let (size_bytes, mtime_ns) = (self.size.bytes(), self.size.mtime_ns());
         FileAttr { size_bytes, allocated_bytes, mtime_ns, ctime_ns, ..self.attr.clone() }
     }
@@ -301,7 +313,13 @@ impl File {
     /// Attributes of a file that the MDS does not know yet.
     pub fn local_attr(&self) -> FileAttr {
         let attr = self.current_attr();
-        FileAttr { allocated_bytes: attr.size_bytes.next_multiple_of(BLOCK_BYTES as u64), ..attr }
+        let allocated_bytes = self.within_estimate(attr.size_bytes.next_multiple_of(BLOCK_BYTES as u64));
+        FileAttr { allocated_bytes, ..attr }
+    }
+
+    fn within_estimate(&self, allocated_bytes: u64) -> u64 {
+        let estimate = self.estimate.data_bytes(self.size.bytes());
+        estimate.map_or(allocated_bytes, |bytes| allocated_bytes.min(bytes.max(BLOCK_BYTES as u64)))
     }
 
     /// The attributes that came with the lease, if that was a moment ago and this client has changed none since.
@@ -343,6 +361,13 @@ impl File {
             self.changes.recall_lanes();
         }
         self.size.learn(size);
+        if !self.lease.is_write() {
+            self.estimate = Default::default(); // Another host may have written since.
+        }
+        // The MDS knows nothing of writes in progress.
+        if self.is_written() {
+            self.estimate.learn(attr.allocated_bytes);
+        }
         if self.size.dirty_mtime().is_none() {
             self.size.set_mtime(attr.mtime_ns);
         }

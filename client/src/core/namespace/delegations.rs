@@ -21,7 +21,9 @@ use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::{ChunkMap, Delegated, FileAttr, FileKind, MdsRequest, ReleasedLease, mode_bits};
+use wire::mds_api::{
+    ChunkMap, Delegated, FileAttr, FileKind, MdsRequest, PosixChange, ReleasedLease, mode_bits,
+};
 use wire::{FileId, LeaseId};
 
 /// A directory is requested after this many names were made or removed in a row, with shorter pauses than this.
@@ -37,13 +39,14 @@ const NOT_AGAIN: Duration = Duration::from_secs(1);
 /// After data of a closed file could not be written, the MDS makes new files for this long: then `close` reports such
 /// errors to programs. And for this long each sync of the directory fails, as several programs may have lost files there.
 const CAREFUL: Duration = Duration::from_secs(30);
-/// Pause in requesting directories after a request needed one back, such as a rename.
+/// Pause in requesting directories after a request needed one back, such as a rename to another one.
 const GIVE_WAY: Duration = Duration::from_millis(200);
-// Or a program that renames each new file would get the directory again for the next one.
+// Or a program that moves each new file would get the directory again for the next one.
 const _: () = assert!(GIVE_WAY.as_millis() >= ROW_PAUSE.as_millis());
 const MAX_ROWS: usize = 256;
-/// While this many directories are held, each further one needs a row of its own: a rename gives them all back first.
-const MAX_HELD: usize = 64;
+/// While this many directories are held, each further one needs a row of its own: some requests give them all back first.
+/// Stores that name files by their hash, as `git` does, fill 256 at once.
+const MAX_HELD: usize = 512;
 
 #[derive(Default)]
 pub struct Delegations {
@@ -152,6 +155,11 @@ impl Delegations {
         row.count >= ROW && self.may_ask_for(directory, now) && names.recent.knows_all_names(directory)
     }
 
+    /// Whether changes of this directory are being counted, which only those that may wait begin.
+    pub fn has_row(&self, directory: FileId) -> bool {
+        self.rows.contains_key(&directory)
+    }
+
     /// Whether files are being made in a row, and go on in this directory, which is not held yet. Most directories of a
     /// tree have few files: if each needed a row of its own, most files would be made by the MDS.
     pub fn row_goes_on_in(&self, names: &NameCache, directory: FileId, now: Timestamp) -> bool {
@@ -171,7 +179,7 @@ impl Delegations {
     /// A request needs all directories back, so no new ones are taken meanwhile.
     pub fn give_way(&mut self, request: &MdsRequest, now: Timestamp) {
         self.not_before = self.not_before.max(now.after(GIVE_WAY));
-        // Some programs rename each file that they have made: the directory would be given back each time.
+        // Some programs move each file that they have made elsewhere: the directory would be given back each time.
         if let MdsRequest::Rename { from_parent, to_parent, .. } = request {
             self.back_off(*from_parent, now);
             self.back_off(*to_parent, now);
@@ -387,7 +395,12 @@ impl Delegations {
     }
 
     /// What must be entered, or which directory must be given back, before the MDS can answer a request.
-    pub fn prerequisite(&self, files: &Files, request: &MdsRequest) -> Option<Prerequisite> {
+    pub fn prerequisite(
+        &self,
+        names: &NameCache,
+        files: &Files,
+        request: &MdsRequest,
+    ) -> Option<Prerequisite> {
         use MdsRequest as R;
         let all = Prerequisite::GiveBackAll(*self.held.keys().next()?);
         let name_of = |file: &FileId| files.get(*file)?.name.pending_in().map(Prerequisite::Enter);
@@ -401,9 +414,20 @@ impl Delegations {
             | R::Unlink { parent, name, directory: false, .. } => {
                 changes_in(parent, &|held| held.has_change_of(name))
             }
+            // `rsync` renames each file that it has made.
+            R::Rename { from_parent, from_name, to_name, .. } if names.recent.renames_only_files(request) => {
+                changes_in(from_parent, &|held| held.has_change_of(from_name) || held.has_change_of(to_name))
+            }
             // Directories that are removed, replaced or changed may be held themselves.
             R::Unlink { .. } | R::Rename { .. } | R::SetPolicy { .. } | R::Resolve { .. } => Some(all),
-            R::Posix(posix) if posix.change.is_about_names() => Some(all),
+            R::Posix(posix) => match &posix.change {
+                // `git` links each file that it has made. A removal that waits may be of the file's only name.
+                PosixChange::Link { file, parent, name } if !self.held.values().any(Held::has_removals) => {
+                    let is_taken = self.get(*parent).is_some_and(|held| held.has_change_of(name));
+                    if is_taken { Some(all) } else { name_of(file) }
+                }
+                change => change.is_about_names().then_some(all),
+            },
             R::SetAttr { file, .. } | R::SetXattr { file, .. } | R::RemoveXattr { file, .. } => {
                 if self.holds(*file) { Some(Prerequisite::GiveBack(*file)) } else { name_of(file) }
             }

@@ -107,6 +107,10 @@ impl Held {
         self.changes().any(|change| change.name == name)
     }
 
+    pub(super) fn has_removals(&self) -> bool {
+        self.changes().any(|change| change.file.is_none())
+    }
+
     pub(super) fn takes_more(&self, now: Timestamp) -> bool {
         let answers = self.entering.is_none_or(|since| now.since(since) < ANSWER_WITHIN);
         !self.is_recalled && answers && self.changes.len() < MAX_CHANGES

@@ -196,6 +196,17 @@ impl Recent {
         self.directories.get(&directory)?.names.as_ref()?.get(name).copied()
     }
 
+    /// Whether a request is a rename within a delegated directory that certainly moves or replaces no directory.
+    pub fn renames_only_files(&self, request: &MdsRequest) -> bool {
+        let MdsRequest::Rename { from_parent, from_name, to_parent, to_name, .. } = request else {
+            return false;
+        };
+        from_parent == to_parent
+            && self.delegated(*from_parent).is_some()
+            && self.name(*from_parent, from_name) == Some(true)
+            && self.name(*to_parent, to_name) != Some(false)
+    }
+
     /// A name in a delegated directory was given to a new file, or removed.
     pub fn change_here(&mut self, directory: FileId, name: &str, is_there: bool, now_ns: i64) {
         let Some(known) = self.directories.get_mut(&directory) else { return };
@@ -260,9 +271,12 @@ impl Recent {
             }
             (MdsRequest::Rename { from_name, to_name, exchange, .. }, Ok(MdsReply::Renamed { from, to })) => {
                 // Other directories may have been moved or replaced.
-                let named = [Some(from), to.as_ref()].map(|d| d.map(|d| d.attr.file));
-                let others = self.directories.iter_mut().filter(|(file, _)| !named.contains(&Some(**file)));
-                others.for_each(|(_, d)| d.doubted = now);
+                if !self.renames_only_files(request) {
+                    let named = [Some(from), to.as_ref()].map(|d| d.map(|d| d.attr.file));
+                    let others =
+                        self.directories.iter_mut().filter(|(file, _)| !named.contains(&Some(**file)));
+                    others.for_each(|(_, d)| d.doubted = now);
+                }
                 let was =
                     |directory: &ChangedDirectory, name| self.name(directory.attr.file, name) == Some(true);
                 let (moved, other) = (was(from, from_name), was(to.as_ref().unwrap_or(from), to_name));
@@ -304,6 +318,7 @@ impl Recent {
                 self.dressed = now;
                 self.doubt(*file, now);
             }
+            (MdsRequest::SetAttr { .. }, Ok(MdsReply::Attr(attr))) => self.attributes_set(attr, asked, now),
             (
                 MdsRequest::Create { parent: file, .. }
                 | MdsRequest::Unlink { parent: file, .. }
@@ -331,6 +346,18 @@ impl Recent {
     fn made(&mut self, attr: &FileAttr, asked: Timestamp) {
         self.forget(attr.file);
         self.directories.insert(attr.file, Directory::new(attr.clone(), asked, Some(Names::new())));
+    }
+
+    /// That gives a file no extended attributes. It hides from the ctime of a directory whether others have changed it, but
+    /// the names of an empty one are known anyway: `rsync` and `cp -a` set the mode of each before they fill it.
+    fn attributes_set(&mut self, attr: &FileAttr, asked: Timestamp, now: Timestamp) {
+        let Some(known) = self.directories.get_mut(&attr.file) else { return };
+        let was_empty = known.names.as_ref().is_some_and(Names::is_empty) && !known.is_delegated;
+        if was_empty && attr.size_bytes == 0 && attr.ctime_ns > known.attr.ctime_ns {
+            (known.attr, known.told) = (attr.clone(), asked);
+        } else {
+            known.doubted = now;
+        }
     }
 
     /// `about`: the names that changed, and what they are now: nothing, or whether they are certainly a file's.

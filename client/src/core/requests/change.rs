@@ -243,7 +243,7 @@ impl Change {
             // The next lease would commit the size, whatever other hosts have done meanwhile.
             _ if f.lease().is_lost() => {}
             (Edit::Zero { keep_size: true, .. }, Ok(())) => f.size.mtime_written(wall_ns),
-            (_, Ok(())) => f.size.written(end, now, wall_ns),
+            (_, Ok(())) => f.written(end, now, wall_ns),
             // Some of the data may have been written behind the end.
             (Edit::Write, Err(_)) if end > f.size.bytes() => f.size.set_tail_clean(false),
             (_, Err(_)) => {}

@@ -259,7 +259,8 @@ impl Kind for ShareChunks {
             ShareWait::GapEnd => {
                 let (Range { start, end }, now, wall_ns) = (self.bytes.clone(), cx.io.now(), cx.wall_ns());
                 let f = cx.files.usable(self.to)?;
-                f.size.written(end, now, wall_ns);
+                f.estimate.note_write(start..end);
+                f.written(end, now, wall_ns);
                 f.has_foreign_tail |= end >= self.size;
                 done(end - start)
             }

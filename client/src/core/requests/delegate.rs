@@ -147,7 +147,7 @@ impl Kind for Enter {
         if let Some(why) = failure {
             cx.delegations.names_lost(cx.names, directory, why, cx.io.now());
         }
-        settle(cx, directory);
+        settle(cx, &[directory]);
         enter_if_due(cx, directory);
         enter_soon(cx, directory);
         done(())
@@ -183,26 +183,29 @@ fn lose_new_file(cx: &mut Context, file: FileId, why: &str) {
     release::when_unused(cx, file); // It may have been lost before.
 }
 
-/// Wakes the requests whose changes are entered by now, and gives the directory back if it was recalled.
-fn settle(cx: &mut Context, directory: FileId) {
-    let (satisfied, lease) = cx.delegations.settle(cx.names, directory, cx.io.now());
-    release::give_back(
-        cx,
-        lease.map(|lease| ReleasedLease::unchanged(directory, lease)).into_iter().collect(),
-    );
-    cx.requests.wake_all(satisfied, Ok(()));
+/// Wakes the requests whose changes are entered by now, and gives those directories back that were recalled.
+fn settle(cx: &mut Context, directories: &[FileId]) {
+    let mut leases = Vec::new();
+    for &directory in directories {
+        let (satisfied, lease) = cx.delegations.settle(cx.names, directory, cx.io.now());
+        leases.extend(lease.map(|lease| ReleasedLease::unchanged(directory, lease)));
+        cx.requests.wake_all(satisfied, Ok(()));
+    }
+    release::give_back(cx, leases);
 }
 
-/// Gives the directory back as soon as everything is entered.
-pub fn give_back(cx: &mut Context, directory: FileId) {
-    cx.delegations.recall(directory);
-    settle(cx, directory);
-    enter(cx, directory);
-    enter_soon(cx, directory);
+/// Gives each directory back as soon as everything in it is entered.
+pub fn give_back(cx: &mut Context, directories: &[FileId]) {
+    directories.iter().for_each(|directory| cx.delegations.recall(*directory));
+    settle(cx, directories);
+    for &directory in directories {
+        enter(cx, directory);
+        enter_soon(cx, directory);
+    }
 }
 
 pub fn give_all_back(cx: &mut Context) {
-    cx.delegations.directories().into_iter().for_each(|directory| give_back(cx, directory));
+    give_back(cx, &cx.delegations.directories());
 }
 
 /// The MDS wants a directory back. It repeats this until it has it.
@@ -210,7 +213,7 @@ pub fn recalled(cx: &mut Context, directory: FileId, lease: LeaseId) {
     cx.delegations.back_off(directory, cx.io.now());
     match cx.delegations.get(directory) {
         Some(held) if held.is_recalled() => {}
-        Some(_) => give_back(cx, directory),
+        Some(_) => give_back(cx, &[directory]),
         None => {
             cx.delegations.lease_ends(lease);
             release::give_back(cx, vec![ReleasedLease::unchanged(directory, lease)]);
@@ -248,7 +251,7 @@ impl Kind for SyncNames {
 /// Gives back directories and spare files that are not used any more.
 pub fn tick(cx: &mut Context) {
     let now = cx.io.now();
-    cx.delegations.idle_directories(now).into_iter().for_each(|directory| give_back(cx, directory));
+    give_back(cx, &cx.delegations.idle_directories(now));
     let spare = cx.delegations.take_idle_spare(now);
     release::give_back(cx, spare);
 }

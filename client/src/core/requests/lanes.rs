@@ -92,7 +92,7 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
         }
         ToControl::Counted { waiter, stats, loads, volumes } => {
             cx.volumes.add(volumes);
-            cx.throttles.loads().add(loads);
+            super::estimate::add_loads_of_lane(cx, loads);
             cx.counters.add_lane(&stats);
             cx.requests.wake_all(waiter, Ok(()));
         }

@@ -210,6 +210,7 @@ impl Kind for Allocate {
             if is_sequential { (ALLOCATE_AHEAD_BYTES / f.chunk_bytes()).clamp(1, 8) as u32 } else { 1 };
         let count = count.max((f.maps.run_before(first) / RUN_PER_CHUNK).min(MAX_CHUNKS_OF_RUN));
         let Some(claim) = f.maps.claim(first, count, Some(file)) else { return done(()) };
+        f.estimate.note_growth(cx.io.now());
         (self.claim, self.lease) = (claim, f.lease().id().expect("a part that needs a chunk has a lease"));
         let request = MdsRequest::Allocate {
             client: Default::default(),

@@ -63,7 +63,7 @@ impl Kind for Metadata {
         if let Some(answer) = local_answer(cx, request) {
             return done(answer?);
         }
-        match cx.delegations.prerequisite(cx.files, request) {
+        match cx.delegations.prerequisite(cx.names, cx.files, request) {
             None => self.ask_unless_known(cx, task),
             Some(Prerequisite::Enter(directory)) => match known(cx, request) {
                 // A name was removed here: that it is gone is known before the MDS is told.
@@ -73,8 +73,10 @@ impl Kind for Metadata {
             Some(first @ (Prerequisite::GiveBack(directory) | Prerequisite::GiveBackAll(directory))) => {
                 if matches!(first, Prerequisite::GiveBackAll(_)) {
                     cx.delegations.give_way(request, cx.io.now());
+                    delegate::give_all_back(cx);
+                } else {
+                    delegate::give_back(cx, &[directory]);
                 }
-                delegate::give_back(cx, directory);
                 waits_if(delegate::await_entered(cx, directory, task.id()), Wait::Delegation)
             }
         }

@@ -8,7 +8,7 @@
 //! | [`read`], [`seek`] | reads; holes and extents |
 //! | [`write`], [`change`], [`blocks`] | writes of programs; the locking of a change; parts of blocks, zeroing |
 //! | [`edges`] | reads ahead of a writer of parts of blocks |
-//! | [`truncate`], [`sync`] | changes of the size; durability |
+//! | [`truncate`], [`sync`], [`estimate`] | changes of the size; durability; the data of a thin file |
 //! | [`maps`], [`fork`], [`quiesce`] | chunk maps; forks ahead of a writer; the pause for a clone |
 //! | [`copy`], [`discards`] | copies that share chunks; dropping chunks that discards have emptied |
 //! | [`metadata`], [`attributes`], [`names`], [`walk`], [`delegate`] | requests to the MDS, and the name space |
@@ -29,6 +29,7 @@ pub mod copy;
 pub mod delegate;
 pub mod discards;
 mod edges;
+pub mod estimate;
 pub mod flock;
 pub mod fork;
 pub mod handover;
@@ -139,6 +140,7 @@ kinds! {
     discards::DropIfEmpty "drop-chunk-if-empty" file,
     discards::FindData "find-data-in-chunk" file,
     edges::ReadEdges "read-partial-blocks-ahead" file,
+    estimate::TellEstimate "tell-estimate" file,
     flock::ConfirmSession "confirm-session" file,
     flock::Flock "flock" file,
     flock::ShareLease "share-lease" file,

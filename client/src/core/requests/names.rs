@@ -126,7 +126,7 @@ impl Kind for ReadDir {
         );
         let request =
             MdsRequest::ReadDir { directory, after: std::mem::take(&mut self.after), limit: ENTRIES_AT_ONCE };
-        match kept.filter(|_| cx.delegations.prerequisite(cx.files, &request).is_none()) {
+        match kept.filter(|_| cx.delegations.prerequisite(cx.names, cx.files, &request).is_none()) {
             Some(kept) => self.list(cx, kept),
             None => task.ask(cx, request, Answer),
         }
@@ -344,7 +344,11 @@ impl Kind for Link {
         ended: Ended,
     ) -> Step<Self::Wait> {
         if wait == ChangeWait::Answer {
-            return done(overlay(cx, ended.reply::<ask::Link>()?.attr));
+            let attr = ended.reply::<ask::Link>()?.attr;
+            if cx.delegations.has_row(self.parent) && !cx.delegations.holds(self.parent) {
+                delegate::changed_in(cx, self.parent);
+            }
+            return done(overlay(cx, attr));
         }
         ended.status()?;
         let (file, parent, name) = (self.file, self.parent, std::mem::take(&mut self.name));

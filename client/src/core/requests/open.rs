@@ -4,7 +4,7 @@
 //! while, so that the last `close` comes even if its programs overlap.
 
 use super::{Ended, Kind, RequestId, Step, Task, done, done_as, spawn, waits};
-use super::{acquire, copy, discards, flock, handover, lock, release, sync, write};
+use super::{acquire, copy, discards, estimate, flock, handover, lock, release, sync, write};
 use crate::call::OpenFile;
 use crate::core::context::Context;
 use crate::core::file::{NOT_OPEN, Opener, Pages, has_no_data, unknown_attr};
@@ -173,6 +173,7 @@ pub struct Close {
 #[strum(serialize_all = "kebab-case")]
 pub enum CloseWait {
     Trimming,
+    Estimate,
     Release,
     Sync,
 }
@@ -184,6 +185,14 @@ impl Close {
 
     pub fn new(file: FileId, mode: LeaseMode) -> Close {
         Close { file, mode, is_by_program: false }
+    }
+
+    fn tell_estimate(&self, cx: &mut Context, task: &Task) -> Step<CloseWait> {
+        let is_last = cx.files.is(self.file, |f| f.users.count() == 1);
+        if self.mode == LeaseMode::Write && is_last && estimate::is_due(cx, self.file) {
+            return task.call(cx, estimate::TellEstimate { file: self.file }, CloseWait::Estimate);
+        }
+        self.close(cx, task)
     }
 
     fn close(&self, cx: &mut Context, task: &Task) -> Step<CloseWait> {
@@ -225,7 +234,7 @@ impl Kind for Close {
         if self.is_by_program && self.mode == LeaseMode::Write && copy::owes_trimming(cx, self.file) {
             return task.call(cx, copy::TrimTail { file: self.file }, CloseWait::Trimming);
         }
-        self.close(cx, task)
+        self.tell_estimate(cx, task)
     }
 
     fn resume(
@@ -236,7 +245,8 @@ impl Kind for Close {
         ended: Ended,
     ) -> Step<Self::Wait> {
         match wait {
-            CloseWait::Trimming => self.close(cx, task),
+            CloseWait::Trimming => self.tell_estimate(cx, task),
+            CloseWait::Estimate => self.close(cx, task),
             CloseWait::Release => match ended.result::<bool>()? {
                 REOPENED => task.call(cx, sync::Sync::new(self.file), CloseWait::Sync),
                 _ => done(()),

@@ -4,7 +4,7 @@
 //! still on its way.
 
 use super::{ASK_AGAIN, Ended, Kind, Step, Task, done, done_as, resumes, spawn, waits, waits_if};
-use super::{Answer, copy, delegate, loss, release, write};
+use super::{Answer, copy, delegate, estimate, loss, release, write};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::error::{ClientError, Result};
@@ -159,6 +159,7 @@ pub struct Flush {
 pub enum FlushWait {
     Sync,
     Trimming,
+    Estimate,
 }
 
 impl Kind for Flush {
@@ -166,11 +167,12 @@ impl Kind for Flush {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let (file, now) = (self.file, cx.io.now());
+        let is_thin = estimate::is_due(cx, file);
         let f = cx.files.usable(file)?;
         // Otherwise a file that is closed again and again would never be complete.
         let directory = f.name.pending_in().and_then(|directory| cx.delegations.get(directory));
         let is_overdue = f.name.was_flushed() && directory.is_some_and(|held| held.is_overdue(now));
-        if !f.name.is_local() || is_overdue || f.writeback.failure().is_some() {
+        if !f.name.is_local() || is_overdue || is_thin || f.writeback.failure().is_some() {
             return task.call(cx, Sync::new(file), FlushWait::Sync);
         }
         f.name.note_flush(f.size.bytes());
@@ -190,13 +192,16 @@ impl Kind for Flush {
         wait: Self::Wait,
         ended: Ended,
     ) -> Step<Self::Wait> {
-        // A tail that could not be trimmed fails no call: it is cleaned before the file grows.
-        if wait == FlushWait::Trimming {
-            return done(());
+        let file = self.file;
+        // The later steps fail no call: a tail is cleaned before the file grows, and chunks are counted anyway.
+        if wait == FlushWait::Sync {
+            ended.status()?;
+            if copy::owes_trimming(cx, file) {
+                return task.call(cx, copy::TrimTail { file }, FlushWait::Trimming);
+            }
         }
-        ended.status()?;
-        if copy::owes_trimming(cx, self.file) {
-            return task.call(cx, copy::TrimTail { file: self.file }, FlushWait::Trimming);
+        if wait != FlushWait::Estimate && estimate::is_due(cx, file) {
+            return task.call(cx, estimate::TellEstimate { file }, FlushWait::Estimate);
         }
         done(())
     }

@@ -230,6 +230,7 @@ impl SetSize {
                 f.forget_maps_behind(if is_shared { 0 } else { self.size() });
                 f.size.set(self.size(), attr.mtime_ns);
                 f.size.set_tail_clean(true);
+                f.estimate.cut_to(self.size());
                 f.refresh_attr(attr);
                 return done(f.current_attr());
             }
@@ -254,12 +255,15 @@ impl Kind for SetSize {
     type Wait = SizeWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        let size = &mut cx.files[self.file].size;
-        if size.is_committing() {
-            size.wait_for(0, task.id());
+        let f = &mut cx.files[self.file];
+        if f.size.is_committing() {
+            f.size.wait_for(0, task.id());
             return waits(SizeWait::OtherCommit);
         }
-        size.begin_commit();
+        f.size.begin_commit();
+        if self.size() > f.size.bytes() {
+            f.estimate.note_growth(cx.io.now());
+        }
         (self.is_committing, self.cache_change) =
             (true, cx.cache.change_begins(self.file, self.size()..u64::MAX));
         self.ask(cx, task)

@@ -17,6 +17,7 @@ use crate::core::file::Pages;
 use crate::core::namespace::Scope;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
+use std::collections::VecDeque;
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::ROOT;
@@ -28,14 +29,26 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a name is looked up again because its file was gone before it could be opened.
 pub const MAX_OPEN_RACES: u32 = 200;
 
-/// The path from the root, if `dentries` lead there without a gap.
-fn absolute(dentries: &[Dentry]) -> Option<String> {
-    let is_chain = dentries.windows(2).all(|pair| pair[0].parent == pair[1].file);
-    let names = dentries.iter().rev().flat_map(|dentry| ["/", &*dentry.name]);
-    (is_chain && dentries.last()?.parent == ROOT).then(|| names.collect())
+/// The dentry and those above it, up to a directory that has no name in `path`, or several.
+fn chain_from<'a>(deepest: &'a Dentry, path: &'a [Dentry]) -> Vec<&'a Dentry> {
+    let above = |below: &&Dentry| {
+        let mut names = path.iter().filter(|dentry| dentry.file == below.parent);
+        names.next().filter(|_| names.next().is_none())
+    };
+    // Renames by other hosts can leave a cycle.
+    std::iter::successors(Some(deepest), above).take(path.len()).collect()
 }
 
-/// The requests that check a path: one if the path starts at the root.
+/// The request that walks down a chain. That of a program with a working directory seldom begins at the root.
+fn resolve(chain: &[&Dentry]) -> MdsRequest {
+    let path = chain.iter().rev().flat_map(|dentry| ["/", &*dentry.name]).collect();
+    match chain.last().expect("a chain has a dentry").parent {
+        ROOT => MdsRequest::Resolve { path },
+        directory => MdsRequest::ResolveFrom { directory, path },
+    }
+}
+
+/// The requests that check a path: one for each chain in it.
 fn checks_for(cx: &Context, path: &[Dentry]) -> Vec<CheckName> {
     let is_sure = cx.is_sure();
     let is_ours = |dentry: &Dentry| {
@@ -43,18 +56,20 @@ fn checks_for(cx: &Context, path: &[Dentry]) -> Vec<CheckName> {
         // A directory is delegated only if its ctime shows that it was never renamed.
         is_delegated(dentry.parent) || is_delegated(dentry.file) || cx.delegations.keeps(dentry)
     };
-    let check = |request, file| CheckName { request: Some(Box::new(request)), file };
-    let unsure: Vec<usize> = (0..path.len()).filter(|at| !(is_sure && is_ours(&path[*at]))).collect();
-    if let [deepest, _, ..] = unsure[..]
-        && !cx.delegations.holds(path[deepest].parent)
-        && let Some(absolute) = absolute(&path[deepest..])
-    {
-        return vec![check(MdsRequest::Resolve { path: absolute }, path[deepest].file)];
+    let mut unsure: VecDeque<&Dentry> = path.iter().filter(|dentry| !(is_sure && is_ours(dentry))).collect();
+    let mut checks = Vec::new();
+    while let Some(deepest @ Dentry { parent, name, file }) = unsure.pop_front() {
+        // A name in a held directory may not be entered yet.
+        let chain = if cx.delegations.holds(*parent) { Vec::new() } else { chain_from(deepest, path) };
+        let others = unsure.len();
+        unsure.retain(|dentry| !chain.contains(dentry));
+        let request = match unsure.len() == others {
+            true => MdsRequest::Lookup { parent: *parent, name: name.to_string() },
+            false => resolve(&chain),
+        };
+        checks.push(CheckName { request: Some(Box::new(request)), file: *file });
     }
-    let lookup = |Dentry { parent, name, file }: &Dentry| {
-        check(MdsRequest::Lookup { parent: *parent, name: name.to_string() }, *file)
-    };
-    unsure.into_iter().map(|at| lookup(&path[at])).collect()
+    checks
 }
 
 /// Checks that a request still finds this file.
@@ -69,7 +84,9 @@ impl Kind for CheckName {
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         match *self.request.take().expect("it starts once") {
             // It needs no name that is still to be entered, so delegations stay.
-            request @ MdsRequest::Resolve { .. } => metadata::send(cx, task, request, Answer),
+            request @ (MdsRequest::Resolve { .. } | MdsRequest::ResolveFrom { .. }) => {
+                metadata::send(cx, task, request, Answer)
+            }
             request => task.ask(cx, request, Answer),
         }
     }

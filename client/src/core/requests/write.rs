@@ -79,6 +79,9 @@ impl Kind for Write {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         cx.throttles.loads().count(self.file, true, self.len);
+        if let Some(f) = cx.files.get_mut(self.file) {
+            f.estimate.note_write(self.offset..Write::end(self));
+        }
         if !self.how.drops_privileges {
             return self.store(cx, task);
         }
@@ -177,7 +180,7 @@ fn gather(cx: &mut Context, file: FileId, offset: u64, data: Buf) {
     });
     cx.files.add_buffered(grown);
     let f = &mut cx.files[file];
-    f.size.written(offset + len as u64, now, wall_ns);
+    f.written(offset + len as u64, now, wall_ns);
     if f.writeback.is_full() {
         write_gathered(cx, file);
     }

@@ -97,6 +97,23 @@ fn the_mds_decides_on_the_removal_of_a_file_that_is_being_written() {
 }
 
 #[test]
+fn a_path_that_does_not_reach_the_root_is_checked_by_one_request() {
+    let dentry = |(parent, name): (u64, &str)| Dentry {
+        parent: FileId(parent),
+        name: name.into(),
+        file: FileId(parent + 1),
+    };
+    for (found, is_valid) in [(33, true), (34, false)] {
+        let mut rig = Rig::in_session(100);
+        let path = [(32, "c"), (31, "b"), (30, "a")].map(dentry).to_vec();
+        let check = rig.call(|done| Call::Revalidate { path, permissions: None, done });
+        assert_eq!(rig.asked(), [&MdsRequest::ResolveFrom { directory: FileId(30), path: "/a/b/c".into() }]);
+        rig.answer(Ok(MdsReply::Attr(FileAttr::unknown(FileId(found), FileKind::File))));
+        assert_eq!(check.value(), is_valid);
+    }
+}
+
+#[test]
 fn the_path_of_a_delegated_directory_is_checked_once() {
     let above = FileId(3);
     let dentry = |(parent, name, file): (FileId, &str, FileId)| Dentry { parent, name: name.into(), file };

@@ -118,6 +118,11 @@ impl EntryRules {
         self.0 >= FeatureLevel::L10
     }
 
+    /// Whether a fill is a writer's estimate, as a part of the file's size. Before, it was a measured part of its chunks.
+    pub fn takes_estimates(self) -> bool {
+        self.0 >= FeatureLevel::L10
+    }
+
     /// Whether ancestry serves to count space: it outlives a recovery, and adds to the work of a deletion.
     pub fn counts_space(self) -> bool {
         self.0 >= FeatureLevel::L9

@@ -11,8 +11,8 @@ use wire::{BLOCK_BYTES, ClientId, FileId, LeaseId, ROOT};
 
 /// The extended attribute in which Linux keeps a file's capabilities.
 const CAPABILITIES: &str = "security.capability";
-/// The extended attribute with the last [`PosixChange::SetFill`], as a u32; absent for [`FULL`]. Clones inherit it, and
-/// mounts don't show it.
+/// The extended attribute with the last [`PosixChange::SetFill`]: an [`Estimate`], or from before level 10 the fill as a
+/// u32. Clones inherit it, and mounts don't show it.
 pub(in crate::state) const FILL_XATTR: &str = "pstorage.fill";
 const _: () = assert!(size_of::<Inode>() == 104);
 
@@ -235,6 +235,32 @@ impl StoredSpace {
     pub(super) fn allocated_bytes(&self, attr: &FileAttr, chunks: u64) -> u64 {
         let uncounted = chunks.saturating_sub(self.chunks) * u64::from(attr.chunk_bytes);
         self.used_bytes.saturating_add(uncounted).max(BLOCK_BYTES as u64).min(attr.allocated_bytes)
+    }
+}
+
+/// What a writer has told of its file. It stands in for the counts of new chunks, until the sums have them all.
+#[derive(Clone, Copy)]
+pub(super) struct Estimate {
+    pub data_bytes: u64,
+    /// How many the file had.
+    pub chunks: u64,
+}
+
+impl Estimate {
+    pub fn of(inode: &Inode) -> Option<Estimate> {
+        let ([data_bytes, chunks], []) = inode.xattr(FILL_XATTR)?.as_chunks() else { return None };
+        Some(Estimate { data_bytes: u64::from_le_bytes(*data_bytes), chunks: u64::from_le_bytes(*chunks) })
+    }
+
+    pub fn encode(self) -> Vec<u8> {
+        [self.data_bytes, self.chunks].map(u64::to_le_bytes).concat()
+    }
+
+    /// Later chunks are taken for full. A writer can't hide what is counted already, because that is billed.
+    pub fn allocated_bytes(self, attr: &FileAttr, chunks: u64, sums: StoredSpace) -> u64 {
+        let later = chunks.saturating_sub(self.chunks) * u64::from(attr.chunk_bytes);
+        let least = sums.used_bytes.max(BLOCK_BYTES as u64);
+        self.data_bytes.saturating_add(later).max(least).min(sums.allocated_bytes(attr, chunks))
     }
 }
 

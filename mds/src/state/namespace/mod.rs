@@ -21,6 +21,7 @@ mod runs;
 mod trash;
 mod verify;
 
+use inode::Estimate;
 pub(super) use inode::{Body, FILL_XATTR, Inode};
 pub use inode::{Footprint, LeaseRecord, StoredSpace};
 pub(super) use links::Links;
@@ -184,7 +185,11 @@ impl Namespace {
                 if inode.xattr(wire::encryption::KEY_XATTR).is_some() {
                     attr.mode |= mode_bits::ENCRYPTED;
                 }
-                if let Some(space) = self.spaces.get(&file) {
+                let space = self.stored_space(file);
+                if let Some(estimate) = Estimate::of(inode) {
+                    let sums = space.unwrap_or_default();
+                    attr.allocated_bytes = estimate.allocated_bytes(&attr, chunks.len(), sums);
+                } else if let Some(space) = space {
                     attr.allocated_bytes = space.allocated_bytes(&attr, chunks.len());
                 } else if let Some(&fill) = inode.xattr(FILL_XATTR).and_then(|bytes| bytes.first_chunk()) {
                     attr.allocated_bytes = used_bytes(&attr, chunks, u32::from_le_bytes(fill));
@@ -442,7 +447,7 @@ impl Namespace {
 
     /// Whether the file has a fill that a client has measured, before chunk servers counted space.
     pub fn was_measured(&self, file: FileId) -> bool {
-        self.has_xattr(file, FILL_XATTR)
+        self.inode(file).is_ok_and(|inode| inode.xattr(FILL_XATTR).is_some() && Estimate::of(inode).is_none())
     }
 
     /// The inodes from this one on, each with its size if it is a regular file, and else with 0.
@@ -455,6 +460,29 @@ impl Namespace {
             Some(space) => self.spaces.insert(file, space),
             None => self.spaces.remove(&file),
         };
+    }
+
+    fn has_uncounted_chunks(&self, file: FileId) -> bool {
+        self.chunk_count_of(file) > self.stored_space(file).map_or(0, |space| space.chunks)
+    }
+
+    /// Keeps what a writer believes its file to hold, if the sums can't tell yet.
+    pub(in crate::state) fn set_estimate(&mut self, file: FileId, data_bytes: u64) {
+        let estimate = Estimate { data_bytes, chunks: self.chunk_count_of(file) }.encode();
+        if self.has_uncounted_chunks(file)
+            && let Ok(inode) = self.inode_mut(file)
+        {
+            inode.change_extras(|extras| extras.xattrs.insert(FILL_XATTR.into(), estimate));
+        }
+    }
+
+    pub(in crate::state) fn drop_estimate_if_counted(&mut self, file: FileId) {
+        if self.inode(file).is_ok_and(|inode| Estimate::of(inode).is_some())
+            && !self.has_uncounted_chunks(file)
+            && let Ok(inode) = self.inode_mut(file)
+        {
+            inode.change_extras(|extras| extras.xattrs.remove(FILL_XATTR));
+        }
     }
 
     /// A new file has the chunks of another one, and shares all of them.

@@ -13,7 +13,7 @@ use crate::state::command::Op;
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, FILL_XATTR, Inode, Namespace, Runs, acl};
 use wire::mds_api::{FULL, FileKind, LeaseMode, MdsReply, PosixChange, Special};
-use wire::{ClientId, FileId, LeaseId, Status};
+use wire::{BLOCK_BYTES, ClientId, FileId, LeaseId, Status};
 
 const SET_GROUP_ID: u32 = 0o2000;
 /// As in ext4.
@@ -149,9 +149,15 @@ fn set_fill(
     if !leases.holds(namespace, client, file, lease) || namespace.inode(file)?.kind() != FileKind::File {
         return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
     }
-    namespace.inode_mut(file)?.change_extras(|extras| match fill {
-        FULL.. => extras.xattrs.remove(FILL_XATTR),
-        _ => extras.xattrs.insert(FILL_XATTR.into(), fill.to_le_bytes().into()),
-    });
+    if namespace.rules().takes_estimates() {
+        let size_bytes = u128::from(namespace.attr(file)?.size_bytes);
+        let data_bytes = (size_bytes * u128::from(fill.min(FULL)) / u128::from(FULL)) as u64;
+        namespace.set_estimate(file, data_bytes - data_bytes % BLOCK_BYTES as u64);
+    } else {
+        namespace.inode_mut(file)?.change_extras(|extras| match fill {
+            FULL.. => extras.xattrs.remove(FILL_XATTR),
+            _ => extras.xattrs.insert(FILL_XATTR.into(), fill.to_le_bytes().into()),
+        });
+    }
     namespace.attr(file).map(MdsReply::Attr)
 }

@@ -100,7 +100,7 @@ pub(super) fn share_chunks(
             .effects
             .push(Effect::TellClient { client: writer.client, note: ClientNote::GoOn { file: from } });
     }
-    let fill = source.xattr(FILL_XATTR).cloned();
+    let fill = source.xattr(FILL_XATTR).filter(|_| tables.namespace.was_measured(from)).cloned();
     let target = tables.namespace.inode_mut(to)?;
     // The best estimate until the writer has measured the target.
     if let Some(fill) = fill {

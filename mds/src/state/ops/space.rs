@@ -34,6 +34,7 @@ pub(in crate::state) fn space_op(tables: &mut Tables, now_ms: u64, op: &SpaceOp)
         SpaceOp::Sums(sums) => {
             for &(file, space) in sums {
                 namespace.set_space(file, space);
+                namespace.drop_estimate_if_counted(file);
                 record(namespace, snapshots, usages, now_ms, file, None);
             }
         }

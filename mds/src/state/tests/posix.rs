@@ -351,8 +351,30 @@ fn a_range_is_shared_once_its_writer_has_paused_and_never_over_other_bytes() {
 }
 
 #[test]
-fn a_measured_file_shows_its_data_and_at_least_a_block() {
+fn an_estimate_stands_in_for_missing_counts_and_hides_none() {
     let mut b = Bench::new();
+    let (file, lease) = b.image("f", &[0, 3, 7], 8 * MIB);
+    let shown = |b: &Bench| b.state.attr(file).unwrap().allocated_bytes;
+    let sum = |b: &mut Bench, used_bytes, chunks| {
+        let sums = crate::state::StoredSpace { used_bytes, chunks, ..Default::default() };
+        b.state.namespace.set_space(file, Some(sums));
+        b.state.namespace.drop_estimate_if_counted(file);
+    };
+    for (fill, bytes) in [(0, 4096), (u32::MAX, 3 * MIB), (FULL / 64, MIB / 8)] {
+        b.posix(PosixChange::SetFill { file, lease, fill });
+        assert_eq!(shown(&b), bytes);
+    }
+    sum(&mut b, MIB / 4, 2);
+    assert_eq!(shown(&b), MIB / 4);
+    sum(&mut b, MIB / 2, 3);
+    b.posix(PosixChange::SetFill { file, lease, fill: 0 });
+    assert_eq!(shown(&b), MIB / 2);
+    assert_eq!(b.state.namespace().inode(file).unwrap().xattr_names().count(), 0);
+}
+
+#[test]
+fn a_file_that_was_measured_before_level_10_shows_its_data_and_at_least_a_block() {
+    let mut b = Bench::at_level(FeatureLevel::L9);
     let (file, lease) = b.image("f", &[0, 7], 7 * MIB + MIB / 2);
     let before = b.state.attr(file).unwrap();
     for (fill, bytes) in [(FULL / 3, MIB / 2), (0, 4096), (u32::MAX, 2 * MIB), (FULL / 2, 3 * MIB / 4)] {
