@@ -415,6 +415,20 @@ impl Bench {
         self.ok_now(ticket);
     }
 
+    /// Empties the chunk's overlay. Returns the size, in blocks, of each buffer that only the overlay kept alive.
+    fn take_waiting_buffers(&mut self, chunk: u64) -> Vec<usize> {
+        let chunk = self.store.chunks.get_mut(ChunkId(chunk)).expect("it was written");
+        let blocks = std::mem::take(&mut chunk.overlay).into_blocks().map(|block| match block.held {
+            overlay::Held::Memory(bytes) => bytes,
+            _ => panic!("there is room in memory"),
+        });
+        let mut views: Vec<Buf> = blocks.collect();
+        // The view of a buffer's first block must be the last one left.
+        views.sort_by_key(|view| std::cmp::Reverse(view.as_ptr()));
+        let buffers = views.into_iter().filter_map(|view| view.try_into_mut().ok());
+        buffers.map(|buffer| buffer.capacity() / BLOCK_BYTES).collect()
+    }
+
     fn ok_now(&mut self, ticket: u64) {
         let at = self
             .finished
@@ -1452,13 +1466,9 @@ fn a_late_scrub_goes_on_at_its_own_rate_though_clients_always_wait() {
 fn what_is_left_of_a_large_write_keeps_only_itself_in_memory() {
     let mut b = Bench::new();
     b.put(1, 4, &[1; 40], 1);
-    let chunk = b.store.chunks.get_mut(ChunkId(1)).expect("just written");
-    let waiting: Vec<_> = std::mem::take(&mut chunk.overlay).into_blocks().collect();
-    assert_eq!(waiting.len(), 12 + 12, "on both sides of a whole extent");
-    for block in waiting {
-        let overlay::Held::Memory(bytes) = block.held else { panic!("there is room in memory") };
-        assert!(bytes.try_into_mut().is_ok(), "a buffer of its own");
-    }
+    assert_eq!(b.store.chunks.backlog.in_memory, 12 + 12, "on both sides of a whole extent");
+    let kept = b.take_waiting_buffers(1);
+    assert!(kept.len() == 2 && kept.iter().all(|blocks| *blocks <= EXTENT_BLOCKS as usize), "{kept:?}");
 }
 
 #[test]

@@ -165,6 +165,11 @@ impl Writeback {
         &self.meter
     }
 
+    #[cfg(test)]
+    pub fn forget_speed(&mut self) {
+        self.meter = Meter::default();
+    }
+
     /// The running checkpoint waits because the file system is full.
     pub fn lacks_space(&self) -> bool {
         self.running.as_ref().is_some_and(|checkpoint| !checkpoint.no_space.is_empty())

@@ -308,19 +308,24 @@ impl Cluster {
     /// A server counts with what it held before, or with what jobs have left there for good, as far as they may fill it.
     /// The jobs are to blame unless the guests' own writes fill one of the servers from there.
     fn blame_for(&self, refusal: &Refusal, is_at_rest: bool) -> Option<String> {
-        let is_full_anyway = |server: &FullServer| {
+        let settled = |server: &FullServer| {
             let of = |used: &BTreeMap<HostId, u64>| -> u64 {
                 self.cs[server.n].hosts.iter().filter_map(|host| used.get(host)).sum()
             };
             let freed = self.jobs.needs.freed - refusal.freed_bytes;
             let for_good =
                 if refusal.is_overtaken || !is_at_rest { u64::MAX } else { of(&self.jobs.used) + freed };
-            let settled = of(&self.jobs.used_before).max(for_good.min(server.job_limit_bytes));
-            settled + server.written_bytes >= server.limit_bytes
+            of(&self.jobs.used_before).max(for_good.min(server.job_limit_bytes))
         };
-        let (at, server) = (refusal.at.since(Timestamp(0)), Place::Cs(refusal.full[0].n));
-        (!refusal.full.iter().any(is_full_anyway))
-            .then(|| format!("a guest was refused at {at:.1?} because jobs had filled {server}"))
+        if refusal.full.iter().any(|server| settled(server) + server.written_bytes >= server.limit_bytes) {
+            return None;
+        }
+        let (at, server) = (refusal.at.since(Timestamp(0)), &refusal.full[0]);
+        let [settled, written, limit] = [settled(server), server.written_bytes, server.limit_bytes].map(kib);
+        Some(format!(
+            "a guest was refused at {at:.1?} because jobs had filled {}, which keeps {settled} and has {written} of guests, of {limit}",
+            Place::Cs(server.n)
+        ))
     }
 
     /// The servers that have less than their margin free.
