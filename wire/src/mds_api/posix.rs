@@ -70,7 +70,8 @@ pub enum PosixChange {
     },
     /// Refused with FileBusy while another client has the file open for writing. Answered by Attr.
     SetImmutable { file: FileId, is_immutable: bool },
-    /// The writer has measured which part of the file's chunks holds data, in parts of [`FULL`]. Answered by Attr.
+    /// The writer tells which part of the file holds data, in parts of [`FULL`]: of its size, or below feature level 10 of its
+    /// chunks. Answered by Attr.
     SetFill { file: FileId, lease: LeaseId, fill: u32 },
     /// Gives `to`, which is `size_bytes` long and stays so, the chunks and holes that `from` has where the bytes
     /// `offset..end` lie. Refused with NotSupported if that would change a byte of `to` outside the range, and like Clone

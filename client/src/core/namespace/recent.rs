@@ -57,6 +57,8 @@ struct Directory {
     /// All of them, if known.
     names: Option<Names>,
     is_delegated: bool,
+    /// A change of its attributes has hidden from its ctime whether another host has renamed it.
+    may_have_moved: bool,
     /// mtime and ctime after the last change, until the MDS has been told everything.
     changed_ns: Option<(i64, i64)>,
 }
@@ -71,7 +73,15 @@ fn is_listed(name: &str) -> bool {
 
 impl Directory {
     fn new(attr: FileAttr, told: Timestamp, names: Option<Names>) -> Directory {
-        Directory { attr, told, doubted: Timestamp(0), names, is_delegated: false, changed_ns: None }
+        Directory {
+            attr,
+            told,
+            doubted: Timestamp(0),
+            names,
+            is_delegated: false,
+            may_have_moved: false,
+            changed_ns: None,
+        }
     }
 
     fn is_fresh(&self, now: Timestamp) -> bool {
@@ -166,6 +176,11 @@ impl Recent {
     pub fn delegated(&self, directory: FileId) -> Option<&FileAttr> {
         let known = self.directories.get(&directory)?;
         (known.is_delegated && known.names.is_some() && known.told >= known.doubted).then_some(&known.attr)
+    }
+
+    /// Whether the directory is delegated, and its ctime shows that it was never renamed.
+    pub fn is_unmoved(&self, directory: FileId) -> bool {
+        self.delegated(directory).is_some() && !self.directories[&directory].may_have_moved
     }
 
     pub fn knows_all_names(&self, directory: FileId) -> bool {
@@ -354,7 +369,7 @@ impl Recent {
         let Some(known) = self.directories.get_mut(&attr.file) else { return };
         let was_empty = known.names.as_ref().is_some_and(Names::is_empty) && !known.is_delegated;
         if was_empty && attr.size_bytes == 0 && attr.ctime_ns > known.attr.ctime_ns {
-            (known.attr, known.told) = (attr.clone(), asked);
+            (known.attr, known.told, known.may_have_moved) = (attr.clone(), asked, true);
         } else {
             known.doubted = now;
         }
@@ -440,6 +455,20 @@ mod tests {
 
     fn to(ctime_ns: i64) -> Box<ChangedDirectory> {
         Box::new(ChangedDirectory { attr: attr(DIRECTORY, ctime_ns), ctime_was_ns: ctime_ns - 1 })
+    }
+
+    #[test]
+    fn a_directory_whose_mode_was_set_may_have_been_renamed() {
+        for is_set in [false, true] {
+            let (mut recent, mut now) = (Recent::default(), attr(DIRECTORY, 5));
+            recent.directories.insert(DIRECTORY, Directory::new(now.clone(), at(0), Some(Names::new())));
+            if is_set {
+                now.ctime_ns += 2;
+                recent.attributes_set(&now, at(1), at(2));
+            }
+            recent.directories.get_mut(&DIRECTORY).unwrap().is_delegated = true;
+            assert_eq!((recent.delegated(DIRECTORY), recent.is_unmoved(DIRECTORY)), (Some(&now), !is_set));
+        }
     }
 
     fn unlink(name: &str) -> MdsRequest {

@@ -7,7 +7,7 @@ use wire::mds_api::{FULL, PosixChange};
 use wire::usage::FileCounts;
 use wire::{FeatureLevel, FileId};
 
-/// An estimate is not worth waiting for a master.
+/// While no master is known, `close` does not wait for one just to send an estimate.
 pub fn is_due(cx: &Context, file: FileId) -> bool {
     let takes_it = cx.session.cluster_info().level >= FeatureLevel::L10 && cx.session.master().is_some();
     takes_it && !cx.is_stopping && cx.files.is(file, |f| f.estimate.untold_bytes(f.size.bytes()).is_some())

@@ -53,8 +53,9 @@ fn checks_for(cx: &Context, path: &[Dentry]) -> Vec<CheckName> {
     let is_sure = cx.is_sure();
     let is_ours = |dentry: &Dentry| {
         let is_delegated = |directory: FileId| cx.names.recent().delegated(directory).is_some();
-        // A directory is delegated only if its ctime shows that it was never renamed.
-        is_delegated(dentry.parent) || is_delegated(dentry.file) || cx.delegations.keeps(dentry)
+        is_delegated(dentry.parent)
+            || cx.names.recent().is_unmoved(dentry.file)
+            || cx.delegations.keeps(dentry)
     };
     let mut unsure: VecDeque<&Dentry> = path.iter().filter(|dentry| !(is_sure && is_ours(dentry))).collect();
     let mut checks = Vec::new();

@@ -186,7 +186,7 @@ impl Namespace {
                     attr.mode |= mode_bits::ENCRYPTED;
                 }
                 let space = self.stored_space(file);
-                if let Some(estimate) = Estimate::of(inode) {
+                if let Some(estimate) = self.estimate_of(inode) {
                     let sums = space.unwrap_or_default();
                     attr.allocated_bytes = estimate.allocated_bytes(&attr, chunks.len(), sums);
                 } else if let Some(space) = space {
@@ -447,7 +447,8 @@ impl Namespace {
 
     /// Whether the file has a fill that a client has measured, before chunk servers counted space.
     pub fn was_measured(&self, file: FileId) -> bool {
-        self.inode(file).is_ok_and(|inode| inode.xattr(FILL_XATTR).is_some() && Estimate::of(inode).is_none())
+        self.inode(file)
+            .is_ok_and(|inode| inode.xattr(FILL_XATTR).is_some() && self.estimate_of(inode).is_none())
     }
 
     /// The inodes from this one on, each with its size if it is a regular file, and else with 0.
@@ -462,6 +463,10 @@ impl Namespace {
         };
     }
 
+    fn estimate_of(&self, inode: &Inode) -> Option<Estimate> {
+        Estimate::of(inode).filter(|_| self.rules().takes_estimates())
+    }
+
     fn has_uncounted_chunks(&self, file: FileId) -> bool {
         self.chunk_count_of(file) > self.stored_space(file).map_or(0, |space| space.chunks)
     }
@@ -469,7 +474,8 @@ impl Namespace {
     /// Keeps what a writer believes its file to hold, if the sums can't tell yet.
     pub(in crate::state) fn set_estimate(&mut self, file: FileId, data_bytes: u64) {
         let estimate = Estimate { data_bytes, chunks: self.chunk_count_of(file) }.encode();
-        if self.has_uncounted_chunks(file)
+        if super::queries::footprint(self, file).size_bytes >= super::queries::space::MIN_COUNTED_BYTES
+            && self.has_uncounted_chunks(file)
             && let Ok(inode) = self.inode_mut(file)
         {
             inode.change_extras(|extras| extras.xattrs.insert(FILL_XATTR.into(), estimate));
@@ -477,7 +483,7 @@ impl Namespace {
     }
 
     pub(in crate::state) fn drop_estimate_if_counted(&mut self, file: FileId) {
-        if self.inode(file).is_ok_and(|inode| Estimate::of(inode).is_some())
+        if self.inode(file).is_ok_and(|inode| self.estimate_of(inode).is_some())
             && !self.has_uncounted_chunks(file)
             && let Ok(inode) = self.inode_mut(file)
         {

@@ -6,6 +6,7 @@ use super::{Answered, Tables};
 use crate::state::answer::refuse;
 use crate::state::namespace::{Body, FILL_XATTR, MARK_XATTR, Namespace, acl};
 use crate::state::queries::mark_of;
+use crate::state::queries::space::MIN_COUNTED_BYTES;
 use wire::mds_api::{AttrChange, FileKind, MdsReply, mode_bits};
 use wire::{ChunkId, ClientId, FileId, Status};
 
@@ -27,6 +28,8 @@ pub(in crate::state) fn set_attr(
     }
     let is_kept = change.size_bytes.is_some_and(|size| keep_contents(tables, file, size, now));
     let has_posix = tables.namespace.rules().has_posix();
+    // No sums would ever replace the estimate of a smaller file.
+    let fill_lasts_from = if tables.namespace.rules().takes_estimates() { MIN_COUNTED_BYTES } else { 1 };
     let inode = tables.namespace.inode_mut(file)?;
     if change.size_bytes.is_some() && inode.kind() != FileKind::File {
         let status =
@@ -40,7 +43,7 @@ pub(in crate::state) fn set_attr(
     if has_posix && change.mode.is_some() {
         acl::follow_mode(inode);
     }
-    if has_posix && change.size_bytes == Some(0) {
+    if has_posix && change.size_bytes.is_some_and(|size| size < fill_lasts_from) {
         inode.change_extras(|extras| extras.xattrs.remove(FILL_XATTR));
     }
     if change.drops_privileges && inode.kind() != FileKind::Directory {

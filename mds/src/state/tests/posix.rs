@@ -364,6 +364,9 @@ fn an_estimate_stands_in_for_missing_counts_and_hides_none() {
         b.posix(PosixChange::SetFill { file, lease, fill });
         assert_eq!(shown(&b), bytes);
     }
+    let small = b.image("small", &[0], MIB / 2);
+    b.posix(PosixChange::SetFill { file: small.0, lease: small.1, fill: 0 });
+    assert_eq!(b.state.attr(small.0).unwrap().allocated_bytes, MIB / 2, "no sums would correct it");
     sum(&mut b, MIB / 4, 2);
     assert_eq!(shown(&b), MIB / 4);
     sum(&mut b, MIB / 2, 3);
