@@ -18,6 +18,7 @@
 
 mod balance;
 mod convergence;
+mod departures;
 mod families;
 mod family_scan;
 mod full_targets;

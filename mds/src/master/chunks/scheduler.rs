@@ -66,7 +66,7 @@ impl Counts {
 }
 
 /// What the moves that its reports may not show yet do to one server.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Debug)]
 pub struct Flow {
     pub freed_bytes: u64,
     pub taken_bytes: u64,

@@ -153,7 +153,12 @@ impl<'a> Sizes<'a> {
             let size = self.of(chunk);
             let shared = match all.ancestry().original_of(chunk) {
                 None => 0,
-                Some(original) if moved.contains(&original) || is_on_both(&original) => size.held_bytes,
+                Some(original)
+                    if (moved.contains(&original) || is_on_both(&original))
+                        && self.lends(original, chunk) =>
+                {
+                    size.held_bytes
+                }
                 Some(original) => {
                     let there = brought.entry(original).or_insert_with(|| {
                         let siblings = to.into_iter().flat_map(|_| self.forks(original)).filter(is_on_both);
@@ -207,6 +212,15 @@ impl<'a> Sizes<'a> {
     fn is_compared_here(&self, chunk: ChunkId, size: Size) -> bool {
         let original = self.state.chunks().ancestry().original_of(chunk);
         size.is_counted && original.is_some_and(|original| self.holds(original))
+    }
+
+    /// A fork keeps its count when its original is coded, but the original's replicas lose what the fork has inherited.
+    fn lends(&self, original: ChunkId, fork: ChunkId) -> bool {
+        let base_of = |chunk| {
+            let link = self.state.chunks().coded().base_link(chunk);
+            link.filter(|link| link.stage != Stage::Sealing).map(|link| link.base)
+        };
+        base_of(original) == base_of(fork)
     }
 
     fn holds(&self, chunk: ChunkId) -> bool {

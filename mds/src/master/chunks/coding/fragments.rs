@@ -403,6 +403,14 @@ impl Rebuilder {
             }
             scheduler.take(priority, None, &[to]);
             self.balance.move_begins(from, to, bytes, cx.now());
+            tracing::debug!(
+                base = subject.id.0,
+                from = from.0,
+                to = to.0,
+                bytes,
+                ?priority,
+                "fragment_move_planned"
+            );
             let (fragment, _) =
                 subject.fragments().find(|(_, fragment)| fragment.cs == from).expect("it is of the set");
             jobs.propose(

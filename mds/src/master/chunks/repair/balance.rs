@@ -19,6 +19,7 @@
 //! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks, if the servers
 //!   have counted what these share.
 
+use super::departures::Departures;
 use super::levels::{FAR_ABOVE, Level, lowers_imbalance};
 use super::moves::{is_movable, keeps_policy};
 use super::planner::{FEW_BRANCHES, Planner, has_set};
@@ -29,6 +30,7 @@ use crate::master::chunks::sizes::{Cost, Size, fragment_bytes};
 use crate::master::chunks::stretches;
 use crate::state::{ChunkView, Stage, State};
 use shards::Timestamp;
+use shards::mutant::{Mutant, on};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::{ChunkId, CsId};
@@ -62,6 +64,7 @@ pub struct Balance {
     stuck: BTreeSet<CsId>,
     /// From when on each tier may have moves of [`Purpose::Even`].
     even_at: BTreeMap<u8, Timestamp>,
+    departures: Departures,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,6 +121,7 @@ impl Balance {
 
     pub fn balance(&mut self, planner: &mut Planner<'_, '_>) {
         let (pool, margin, now) = (planner.world.pool, planner.world.balance_margin, planner.world.now);
+        self.departures.expire(now);
         self.stuck.retain(|cs| planner.levels.get(*cs).is_some_and(|level| is_far_above(&level, planner)));
         for tier in pool.tiers().into_iter().filter(|tier| pool.has_room(*tier)) {
             let levels = || planner.levels.of_tier(tier).map(|(_, level)| level);
@@ -238,7 +242,7 @@ impl Balance {
     }
 
     fn try_chunk(
-        &self,
+        &mut self,
         chunk: ChunkId,
         donor: Donor,
         emptiest: &[CsId],
@@ -282,6 +286,11 @@ impl Balance {
             Purpose::Feed => target.most_share() < underfull_below,
             Purpose::Level => is_overfull || copysets.is_none(),
         });
+        let sheds = donor.purpose == Purpose::Shed;
+        // The mutant's wrong sizes would otherwise cost only one move of each chunk.
+        if !sheds && !on(Mutant::BalanceByMeanSize) {
+            targets.retain(|(cs, _)| !self.departures.has_left(chunk, *cs));
+        }
         targets.sort_by(|a, b| {
             let key =
                 |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
@@ -330,7 +339,6 @@ impl Balance {
             return Outcome::Busy;
         }
         let mut parts = related_clones.branches;
-        let sheds = donor.purpose == Purpose::Shed;
         let room = if sheds { usize::MAX } else { room_for_branches(&related_clones.family, to, planner) };
         let is_counted = parts.iter().flatten().all(|chunk| Size::of(*chunk, world.state).is_some());
         // A split is for good, and the whole family may pay once the reports are in.
@@ -347,6 +355,9 @@ impl Balance {
                 let mean_error = planner.levels.mean_error(source.tier);
                 if !(Offer { mean_error, ..offer }).pays(cost) {
                     return Outcome::AwaitsReports;
+                }
+                if !sheds {
+                    self.departures.add(&chunks, from, world.now);
                 }
                 planner.add(chunks, &[(from, to.cs)], sizes, donor.purpose.priority());
                 return Outcome::Planned;

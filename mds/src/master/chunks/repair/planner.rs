@@ -86,6 +86,7 @@ impl<'a> Planner<'a, '_> {
     }
 
     /// Plans that the chunks make these steps. `sizes` gives those that the moves were judged by.
+    #[track_caller]
     pub fn add(
         &mut self,
         chunks: Vec<ChunkId>,
@@ -100,7 +101,11 @@ impl<'a> Planner<'a, '_> {
             BatchHop { rest: Hop { from, to, flow }, taken_bytes }
         };
         let hops: Vec<BatchHop> = steps.iter().map(hop).collect();
-        hops.iter().for_each(|hop| self.levels.shift(&hop.rest));
+        for Hop { from, to, flow } in hops.iter().map(|hop| hop.rest) {
+            let (rule, levels) = (std::panic::Location::caller(), [from, to].map(|cs| self.levels.get(cs)));
+            tracing::debug!(%rule, ?chunks, from = from.0, to = to.0, ?flow, ?levels, "move_planned");
+            self.levels.shift(&Hop { from, to, flow });
+        }
         self.moves.add(chunks, hops, priority, self.launcher);
     }
 }

@@ -219,6 +219,31 @@ fn a_part_of_a_family_frees_its_own_bytes_and_takes_the_common_ones_too() {
 }
 
 #[test]
+fn forks_take_what_they_have_inherited_from_an_original_that_is_coded_since() {
+    let (mut b, cs) = Bench::of_today(4, 1);
+    (b.common_bytes, b.replica_bytes) = (40 * MB, Some(48 * MB));
+    let template = b.template(1);
+    (0..2).for_each(|_| _ = b.guest(template));
+    let first = b.state.chunks_of(template, 0).next().unwrap();
+    b.seal(first.chunk, &cs[..3]);
+    b.report();
+    let [_, forks] = b.state.chunks().families().related_clones(first.chunk);
+    let family = Vec::from_iter([first.chunk].into_iter().chain(forks));
+    let sizes = Sizes::on(first.primary().unwrap(), b.at_present(), b.pool.visits());
+    assert_eq!(sizes.taken(&family, None), [0, 48 * MB, 8 * MB]);
+}
+
+#[test]
+fn a_chunk_that_is_larger_than_its_count_does_not_move_to_and_fro() {
+    let (mut b, cs) = Bench::of_disks(&[(1, 10 * GB), (2, 10 * GB)], "1:1");
+    let chunk = b.fill(&[(GB / 4, vec![cs[0]])])[0];
+    b.chunk_bytes.insert(chunk, 2 * GB);
+    b.report();
+    b.settle();
+    assert_eq!(b.copies(), 1);
+}
+
+#[test]
 fn a_drain_needs_room_in_the_failure_domains_that_its_chunks_allow() {
     let disks = [(1, 100 * GB), (1, 40 * GB), (2, 400 * GB), (3, 400 * GB)];
     let (mut b, cs) = Bench::of_disks(&disks, "3:2");
