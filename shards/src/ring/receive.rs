@@ -69,13 +69,22 @@ impl Inbox<'_> {
     }
 }
 
+/// From 2,112 bytes on, the C library copies with `rep movsb`. That is no faster for data in the cache, and 20 times slower
+/// at the offsets that [`Staging`] describes, which the payloads of a stream can't avoid.
+#[inline(always)]
+fn copy(to: &mut [u8], from: &[u8]) {
+    const PIECE_BYTES: usize = 2 << 10;
+    assert_eq!(to.len(), from.len());
+    to.chunks_mut(PIECE_BYTES).zip(from.chunks(PIECE_BYTES)).for_each(|(to, from)| to.copy_from_slice(from));
+}
+
 #[inline(always)]
 fn copy_of(bytes: &[u8], allocate: impl FnOnce(usize) -> BufMut) -> Buf {
     if bytes.is_empty() {
         return Buf::empty();
     }
     let mut buf = allocate(bytes.len());
-    buf.copy_from_slice(bytes);
+    copy(&mut buf, bytes);
     buf.freeze()
 }
 
@@ -102,8 +111,7 @@ impl Partial {
         self.meta[self.meta_have..self.meta_have + meta].copy_from_slice(&bytes[..meta]);
         self.meta_have += meta;
         let payload = (bytes.len() - meta).min(self.payload.len() - self.payload_have);
-        self.payload[self.payload_have..self.payload_have + payload]
-            .copy_from_slice(&bytes[meta..meta + payload]);
+        copy(&mut self.payload[self.payload_have..][..payload], &bytes[meta..][..payload]);
         self.payload_have += payload;
         traffic.received_copied.add(payload);
         meta + payload
