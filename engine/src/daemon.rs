@@ -295,10 +295,11 @@ fn shard_config(
     }
 }
 
-/// A virtual disk says that it rotates, whatever is below it.
+/// Memory has no seeks either. A virtual disk says that it rotates, whatever is below it.
 fn is_flash(dir: &Path) -> Option<bool> {
     let device = shards::device::Device::below(dir);
-    device.rotational.filter(|rotates| !rotates || !device.is_virtual).map(|rotates| !rotates)
+    let rotates = if device.in_memory { Some(false) } else { device.rotational };
+    rotates.filter(|rotates| !rotates || !device.is_virtual).map(|rotates| !rotates)
 }
 
 /// This file says that all shards were created. From then on a missing shard is an error, and is never created again.

@@ -7,12 +7,14 @@
 use crate::common::{
     Cluster, Running, free_ports, pattern, programs, run, run_command, shrink_journal, wait_until,
 };
+use crate::metrics::{address, scrape, sum};
 use crate::migration::Machine;
 use pstorage_tests::debian::Debian;
 use shards::sim::Rng;
 use shards::{BLOCK_BYTES, Buf};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
@@ -27,6 +29,8 @@ const DISK_BYTES: u64 = 768 << 20;
 /// The image has a part for each request of a round. Two parts make a chunk.
 const PARTS: usize = 4;
 const PART_BLOCKS: usize = 512;
+/// So many small writes at once make the shard busy, and it writes them directly.
+const BURST_WRITES: usize = 32;
 
 const INIT: &str = r#"#!/bin/busybox sh
 export PATH=/bin
@@ -36,6 +40,7 @@ for pass in 1 2 3; do for module in /modules/*; do insmod $module 2> /dev/null; 
 must() { "$@" || { echo "FAILED: $*"; tail /disk/*/logs/*; poweroff -f; }; }
 . /settings
 must dmsetup --noudevsync create log --table "0 $(cat /sys/block/vda/size) log-writes /dev/vda /dev/vdb"
+echo 0 > /sys/block/dm-0/queue/rotational
 must mount -t ext4 /dev/dm-0 /disk
 pstorage-mdsd -r /disk/mds --etc /disk/etc --no-mdns & mds=$!
 pstorage-csd -r /disk/cs --etc /disk/etc & cs=$!
@@ -89,6 +94,14 @@ fn rounds() -> Vec<Round> {
             Round::Clone(format!("clone{n}"))
         }
         22 => Round::DeleteSnapshot(format!("s{}", n - 17)),
+        2 | 3 | 8 | 14 | 15 | 20 => {
+            let (file, apart) = (rng.pick(&files).clone(), PARTS * PART_BLOCKS / BURST_WRITES);
+            let request = |nth: usize| {
+                let first = nth * apart + rng.below(apart as u64) as usize;
+                (first..first + 1, n * PARTS as u64 + 1)
+            };
+            Round::Write(file, (0..BURST_WRITES).map(request).collect())
+        }
         _ => {
             let file = files[rng.below(files.len() as u64 + 1) as usize % files.len()].clone();
             let request = |part: usize| {
@@ -215,8 +228,8 @@ impl Mounted {
         Running::start(program, &[&["-r", &dir, "--etc", &etc], more].concat())
     }
 
-    fn start_cs(&self) -> Running {
-        let mut cs = self.start("pstorage-csd", "cs", &[]);
+    fn start_cs(&self, metrics: SocketAddr) -> Running {
+        let mut cs = self.start("pstorage-csd", "cs", &["--metrics", &metrics.to_string()]);
         wait_until("the chunk server is active", Duration::from_secs(120), || {
             let log = || fs::read_to_string(format!("{}/cs/logs/csd.log", self.0));
             assert!(cs.0.try_wait().expect("a child").is_none(), "the chunk server has exited: {:?}", log());
@@ -243,7 +256,7 @@ fn make_disk(image: &str, dir: &str) {
     shrink_journal(&mds);
     let _mds = disk.start("pstorage-mdsd", "mds", &["--no-mdns"]);
     disk.admin(&["make-cs", "-r", &cs, "--shards", "1", "--capacity", "512M", "--journal-size", "4M"]).ok();
-    let _cs = disk.start_cs();
+    let _cs = disk.start_cs(address());
     // The guest is slow.
     disk.admin(&["set-config", "net.silence.timeout=5000"]).ok();
     disk.admin(&["set-attr", "/", "replicas=1", "chunk-size=4M"]).ok();
@@ -285,11 +298,12 @@ fn copy(from: &str, to: &str) {
     run_command(Command::new("cp").args(["--sparse=always", "--remove-destination", from, to])).ok();
 }
 
-/// Starts the servers on a copy of the disk, and reads these files.
-fn read_after_power_cut(c: &Cluster, image: &str, names: &[&String]) -> BTreeMap<String, Vec<u8>> {
+/// Starts the servers on a copy of the disk, and reads these files. Also returns whether direct writes have left a trace.
+fn read_after_power_cut(c: &Cluster, image: &str, names: &[&String]) -> (BTreeMap<String, Vec<u8>>, bool) {
     copy(image, &c.dir.path("cut.img"));
     let disk = Mounted::new(&c.dir.path("cut.img"), &c.dir.path("disk"));
-    let _servers = (disk.start("pstorage-mdsd", "mds", &["--no-mdns"]), disk.start_cs());
+    let metrics = address();
+    let _servers = (disk.start("pstorage-mdsd", "mds", &["--no-mdns"]), disk.start_cs(metrics));
     let cluster = connect(&disk.0);
     let read = |name: &&String| {
         // The lease of the guest's client has not expired yet.
@@ -302,7 +316,7 @@ fn read_after_power_cut(c: &Cluster, image: &str, names: &[&String]) -> BTreeMap
     };
     let files = names.iter().map(read).collect();
     disk.admin(&["check"]).ok();
-    files
+    (files, sum(&scrape(metrics), "pstorage_cs_remapped_extents", "") > 0.0)
 }
 
 /// The first block that has neither its acknowledged value nor that of the round in progress.
@@ -343,6 +357,7 @@ fn a_chunk_server_starts_from_each_flush_with_all_that_it_had_acknowledged() {
     assert!(flushes.len() >= wanted, "only {} flushes", flushes.len());
 
     let (disk, mut replayed) = (fs::OpenOptions::new().write(true).open(&image).unwrap(), 0);
+    let mut cuts_with_direct_writes = 0;
     for nth in (1..=wanted).map(|n| n * flushes.len() / wanted - 1) {
         let end = flushes[nth] + 1;
         for entry in &entries[std::mem::replace(&mut replayed, end)..end] {
@@ -360,9 +375,11 @@ fn a_chunk_server_starts_from_each_flush_with_all_that_it_had_acknowledged() {
         let [sure, next] =
             [acknowledged, rounds.len().min(acknowledged + 1)].map(|n| contents_after(&rounds[..n]));
         let names: Vec<&String> = sure.keys().filter(|name| next.contains_key(*name)).collect();
-        let files = read_after_power_cut(&c, &image, &names);
+        let (files, has_direct_writes) = read_after_power_cut(&c, &image, &names);
+        cuts_with_direct_writes += usize::from(has_direct_writes);
         assert_eq!(first_wrong(&files, [&sure, &next]), None);
         let empty = contents_after(&[]);
         assert!(first_wrong(&files, [&empty, &empty]).is_some(), "the comparison can fail");
     }
+    assert!(cuts_with_direct_writes > wanted / 10, "only {cuts_with_direct_writes} cuts met direct writes");
 }

@@ -34,6 +34,7 @@ mod failure_domains;
 mod fencing;
 mod first_start;
 mod first_writes;
+mod flash;
 mod full_cluster;
 mod gateways;
 mod half_dead;

@@ -72,7 +72,7 @@ fn names_in(text: &str) -> BTreeSet<String> {
 }
 
 /// Starts a killed server of the cluster again, with metrics, and lets `local down` know its process.
-fn start(c: &Cluster, program: &str, name: &str, more: &[&str], env: &[(&str, &str)]) -> Running {
+pub fn start(c: &Cluster, program: &str, name: &str, more: &[&str], env: &[(&str, &str)]) -> Running {
     let mut command = Command::new(programs().join(program));
     command.args(["-r", &c.dir.path(name), "--etc", &c.dir.path("etc")]).args(more);
     command.envs(env.iter().copied()).process_group(0);
