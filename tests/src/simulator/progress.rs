@@ -54,6 +54,13 @@ pub fn two_disks_hang(seed: u64) -> Result<(), String> {
     let mut verdicts = guest.cluster.events()?;
     verdicts.retain(|event| event.contains("makes no progress: its disk hangs"));
     coded.check(&mut guest)?;
+    // A base with fragments on both can't be read, so a rebuild that the first verdict has begun waits for the disks.
+    let has_both = |base: &Vec<mds::state::Fragment>| {
+        victims.iter().all(|cs| base.iter().any(|fragment| fragment.cs == *cs))
+    };
+    if coded.bases(&guest)?.iter().any(has_both) {
+        guest.cluster.leave_broken();
+    }
     let is_named = |cs| verdicts.iter().any(|event| event.starts_with(&format!("CS#{cs} ")));
     if verdicts.len() == 2 && victims.iter().all(is_named) {
         Ok(())

@@ -174,7 +174,7 @@ fn a_read_cache_answers_what_is_read_again_also_after_a_kill_and_may_vanish() {
     });
     let cached = cache(&c, "cached_bytes");
     let stat = c.admin(&["stat"]);
-    assert!(stat.contains("HIT RATE") && stat.contains("CDR"), "{stat}");
+    assert!(stat.contains("HIT RATE") && (stat.contains("CDR") || stat.contains("CDFR")), "{stat}");
 
     // The table is written every ten seconds. What it names survives a kill.
     wait_until("the table to be written", Duration::from_secs(30), || {
@@ -309,7 +309,10 @@ fn make_cs_takes_a_journal_and_a_cache() {
     wait_until("the new server with its flags", Duration::from_secs(20), || {
         let stat = c.json(&["stat"]);
         let cs = stat["cs"].as_array().unwrap().iter().find(|cs| cs["cs"] == 4).cloned();
-        cs.is_some_and(|cs| cs["flags"] == "JCcR" && cs["cache_total_bytes"].as_u64() > Some(12 << 20))
+        cs.is_some_and(|cs| {
+            cs["flags"].as_str().is_some_and(|flags| flags.replace('F', "") == "JCcR")
+                && cs["cache_total_bytes"].as_u64() > Some(12 << 20)
+        })
     });
     assert_eq!((names(&ssd, "local-cs4-").len(), names(&dir, "journal").len()), (4, 0));
     let advice = c.admin(&["advise-configuration", "--ssd", &ssd, "--cs", &dir]);

@@ -524,6 +524,7 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     shards::host::allow_open_files();
     let c = cluster("volumed-many", "3");
     c.tolerate_silence();
+    c.admin(&["set-attr", "/", "keep-together=off"]); // One disk is to use all servers.
     let d = Daemon::start(&c, "d");
     // First, because the mount connects to chunk servers for that.
     let names: Vec<String> = (0..DISKS).map(|n| format!("disk{n}")).collect();

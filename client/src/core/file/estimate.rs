@@ -21,6 +21,8 @@ pub struct Estimate {
     /// Until then the MDS may show too much.
     until: Option<Timestamp>,
     is_told: bool,
+    /// The MDS may have an earlier estimate, which is too low once the holes are filled.
+    was_told: bool,
 }
 
 impl Estimate {
@@ -65,13 +67,14 @@ impl Estimate {
         self.data_bytes.filter(|bytes| self.is_in_use() && size >= MIN_SIZE_BYTES && *bytes < size)
     }
 
-    /// The same, unless the MDS has been told.
+    /// The same, or the size if the holes that the MDS was told of are filled. `None` if the MDS knows.
     pub fn untold_bytes(&self, size: u64) -> Option<u64> {
-        self.data_bytes(size).filter(|_| !self.is_told)
+        let filled = (self.was_told && self.is_in_use() && size >= MIN_SIZE_BYTES).then_some(size);
+        self.data_bytes(size).or(filled).filter(|_| !self.is_told)
     }
 
     pub fn note_told(&mut self) {
-        self.is_told = true;
+        (self.is_told, self.was_told) = (true, true);
     }
 
     pub fn is_in_use(&self) -> bool {
@@ -100,6 +103,8 @@ mod tests {
         assert_eq!(estimate.untold_bytes(size), None);
         estimate.note_writes_of_lane(&FileCounts { writes: 2, write_bytes: 8192, ..FileCounts::default() });
         assert_eq!(estimate.untold_bytes(size), Some(5 * EXTENT_BYTES));
+        estimate.note_write(0..size);
+        assert_eq!((estimate.data_bytes(size), estimate.untold_bytes(size)), (None, Some(size)));
         estimate.expire(Timestamp(0).after(LIFE));
         assert_eq!(estimate.data_bytes(size), None);
     }
