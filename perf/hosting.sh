@@ -166,7 +166,7 @@ case $part-${#sides[@]} in
         ratios=$(print_medians ratios "${sides[@]}")
         [ -z "$ratios" ] || printf '### Ratios to the plain rows\n%s\n' "$ratios" ;;
     counts-*)
-        mount -t tracefs none /sys/kernel/tracing
+        mountpoint -q /sys/kernel/tracing || mount -t tracefs none /sys/kernel/tracing
         in_turns count "${!sides[@]}"
         print_medians all "${sides[@]}" ;;
 esac
