@@ -3,6 +3,8 @@
 //! Such a block is in the home of an extent whose block there is displaced, or in a *host*: an extent that is taken only
 //! because blocks of others are in its home. Nothing of this is stored, since it follows from the remap table.
 //!
+//! A *lone* free block would take a request of its own. So it waits for a neighbour, as long as there are others.
+//!
 //! Invariant: each other taken extent has 16 physical blocks. So with 16 free blocks there is a host.
 
 use crate::store::EXTENT_BLOCKS;
@@ -15,17 +17,26 @@ use std::ops::Range;
 /// Blocks are given out a *region* at a time.
 const REGION_EXTENTS: u32 = 16;
 pub const REGION_BLOCKS: u32 = REGION_EXTENTS * EXTENT_BLOCKS;
-/// Regions are sorted by their free blocks in steps of so many, so that most changes leave the order alone.
+/// Regions are sorted by their free blocks that are not lone, in steps of so many, so that most changes leave the order alone.
 const CLASS_BLOCKS: u16 = 8;
 
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Region {
     count: u16,
+    /// Those of them that are not lone.
+    in_runs: u16,
     /// A bit for each of its extents.
     hosts: u16,
     remapped: u16,
     /// For each of its extents, a bit for each block.
     free: [u16; REGION_EXTENTS as usize],
+}
+
+impl Region {
+    /// `None` without free blocks, and 0 if all are lone.
+    fn class(&self) -> Option<u16> {
+        (self.count > 0).then(|| self.in_runs.div_ceil(CLASS_BLOCKS))
+    }
 }
 
 #[derive(Default)]
@@ -36,6 +47,9 @@ pub struct FreeBlocks {
     count: u64,
     /// [`FreeBlocks::take_next`] goes through these.
     cursor: Range<u64>,
+    skips_lone: bool,
+    /// The block behind the last one that it has given out. That ends a run, also if it is lone by now.
+    next_of_run: u64,
 }
 
 impl FreeBlocks {
@@ -97,15 +111,16 @@ impl FreeBlocks {
     /// Makes exactly these blocks of an extent's home free.
     pub fn set(&mut self, extent: u32, free: u16) {
         let (number, mut region) = (extent / REGION_EXTENTS, self.region(extent));
-        let before = region.count;
+        let (before, from) = (region.count, region.class());
         let replaced = std::mem::replace(&mut region.free[(extent % REGION_EXTENTS) as usize], free);
         region.count = before + free.count_ones() as u16 - replaced.count_ones() as u16;
+        region.in_runs += in_runs(free).count_ones() as u16;
+        region.in_runs -= in_runs(replaced).count_ones() as u16;
         self.regions.set(number.into(), region);
         self.count = self.count + u64::from(region.count) - u64::from(before);
-        let [from, to] = [before, region.count].map(|count| count.div_ceil(CLASS_BLOCKS));
-        if from != to {
-            self.by_class.remove(&(from, Reverse(number)));
-            self.by_class.extend((to > 0).then_some((to, Reverse(number))));
+        if from != region.class() {
+            from.inspect(|from| _ = self.by_class.remove(&(*from, Reverse(number))));
+            self.by_class.extend(region.class().map(|to| (to, Reverse(number))));
         }
     }
 
@@ -122,21 +137,21 @@ impl FreeBlocks {
         free & bit_of(block) != 0
     }
 
-    /// The free blocks of the emptiest region, rounded up to a class.
+    /// The free blocks of the emptiest region that are not lone, rounded up to a class.
     pub fn most_in_a_region(&self) -> u32 {
         self.by_class.last().map_or(0, |(class, _)| u32::from(class * CLASS_BLOCKS))
     }
 
     /// Puts the cursor on the emptiest region.
     pub fn open_emptiest(&mut self) {
-        let (_, Reverse(number)) = self.by_class.last().expect("the caller has counted the free blocks");
+        let (class, Reverse(number)) = self.by_class.last().expect("the caller has counted the free blocks");
         let first = u64::from(*number) * u64::from(REGION_BLOCKS);
-        self.cursor = first..first + u64::from(REGION_BLOCKS);
+        (self.cursor, self.skips_lone) = (first..first + u64::from(REGION_BLOCKS), *class > 0);
     }
 
     /// Puts the cursor on the home of an extent.
     pub fn open(&mut self, extent: u32) {
-        self.cursor = home_of(extent);
+        (self.cursor, self.skips_lone) = (home_of(extent), false);
     }
 
     /// Moves the cursor to its next free block, if it has one.
@@ -144,7 +159,10 @@ impl FreeBlocks {
     pub fn peek(&mut self) -> Option<u64> {
         while !self.cursor.is_empty() {
             let (extent, nth) = (extent_of(self.cursor.start), self.cursor.start % u64::from(EXTENT_BLOCKS));
-            match self.of(extent) >> nth {
+            let free = self.of(extent);
+            let ends_run = if extent_of(self.next_of_run) == extent { bit_of(self.next_of_run) } else { 0 };
+            let wanted = if self.skips_lone { in_runs(free) | free & ends_run } else { free };
+            match wanted >> nth {
                 0 => self.cursor.start = home_of(extent).end,
                 free => {
                     self.cursor.start += u64::from(free.trailing_zeros());
@@ -157,8 +175,16 @@ impl FreeBlocks {
 
     #[inline]
     pub fn take_next(&mut self) -> Option<u64> {
-        self.peek().inspect(|block| _ = self.take(*block))
+        let block = self.peek()?;
+        self.take(block);
+        self.next_of_run = block + 1;
+        Some(block)
     }
+}
+
+/// The bits that have a neighbour.
+fn in_runs(free: u16) -> u16 {
+    free & (free << 1 | free >> 1)
 }
 
 fn bit_of(block: u64) -> u16 {
@@ -170,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_emptiest_region_is_given_out_in_order() {
+    fn the_emptiest_region_is_given_out_in_order_and_lone_blocks_last() {
         let mut blocks = FreeBlocks::default();
         [3, 9].into_iter().chain(300..310).chain([511, 512]).for_each(|block| blocks.add(block));
         assert_eq!((blocks.count(), blocks.most_in_a_region()), (14, 16));
@@ -178,7 +204,7 @@ mod tests {
             blocks.open_emptiest();
             std::iter::from_fn(|| blocks.take_next()).collect::<Vec<_>>()
         };
-        assert_eq!([drain(), drain(), drain()], [(300..310).chain([511]).collect(), vec![3, 9], vec![512]]);
+        assert_eq!([(); 4].map(|()| drain()), [(300..310).collect(), vec![3, 9], vec![511], vec![512]]);
         assert_eq!((blocks.count(), blocks.most_in_a_region(), blocks.take(3)), (0, 0, false));
     }
 }
