@@ -687,8 +687,7 @@ impl Repair {
                             continue;
                         }
                         let bytes = || space::copy_bytes(chunk, source.0, Some(target), world);
-                        let has_room =
-                            |claim| space::admits(&world.servers[&target], claim, bytes, &self.work);
+                        let has_room = |claim| self.work.leaves_room(&world.servers[&target], claim, bytes);
                         let is_ahead = |related_clone: &ChunkId| ahead.contains(related_clone);
                         if scheduler.may_receive(target, priority)
                             && claim.is_none_or(has_room)

@@ -16,9 +16,11 @@ pub use queue::{Queue, Urgency};
 pub use reservations::{REPORTED_WITHIN, Reservations};
 
 use super::coding::Task;
+use super::placement::{Claim, CsView};
 use super::scheduler::{Priority, Source};
 use crate::state::SetChange;
 use roaring::RoaringTreemap;
+use shards::mutant::{Mutant, on};
 use shards::{ConnId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -357,6 +359,14 @@ impl WorkTable {
     /// The bytes that copies and jobs take on a server, and that its reports may lack.
     pub fn reserved(&self, cs: CsId) -> u64 {
         self.reservations.bytes_on(cs)
+    }
+
+    /// Whether the recent copies and jobs on a server leave room for another copy. It has to fit beside them, or together
+    /// they would take the space that guests need.
+    pub fn leaves_room(&self, server: &CsView, claim: Claim, bytes: impl FnOnce() -> u64) -> bool {
+        let reserved = self.reserved(server.cs);
+        let needed = if reserved > 0 { reserved + bytes() } else { reserved };
+        server.room_for(claim) > needed || on(Mutant::RepairFillsCluster)
     }
 
     /// The copies of replicas that go to a server.

@@ -5,7 +5,7 @@
 //! | rest | Within [`REST_WITHIN`] no job is unfinished, and then nothing is copied and no chunk changes for a while. |
 //! | bytes | The jobs have copied at most [`STOPS`] times what the run [needs](super::needs). |
 //! | peak | The servers have never held more than at the beginning, and what the run needs. |
-//! | guests | A guest is refused for lack of space only if a server would be full without what jobs take for a time. |
+//! | guests | A guest is refused for lack of space only if a server would be full without what jobs take for a time, or if a base that can lose nothing more has needed the room. |
 
 use super::needs::Needs;
 use crate::simulator::Report;
@@ -43,6 +43,8 @@ struct Seen {
     faults: BTreeSet<IpAddr>,
     has_order: bool,
     has_refusal: bool,
+    /// The number of the last request for a drain, until it is answered. Its refusal is none of a guest.
+    drain: Option<u64>,
 }
 
 impl Seen {
@@ -58,11 +60,17 @@ impl Seen {
                 let bytes = head.offset_bytes..head.offset_bytes.saturating_add(head.length_bytes);
                 self.changes.push((head.chunk, bytes, head.kind == Kind::Discard));
             }
+            Kind::MdsReply if self.drain.take_if(|request| *request == head.request).is_some() => {}
             // With the second status, the master makes a guest wait for space that is being freed.
             Kind::WriteDone | Kind::MdsReply => {
                 self.has_refusal |= matches!(head.status, Status::NoSpace | Status::TooFewServers);
             }
-            Kind::MdsRequest => self.has_order |= MdsRequest::decode(&meta).is_ok_and(|r| is_order(&r)),
+            Kind::MdsRequest => {
+                let Ok(request) = MdsRequest::decode(&meta) else { return };
+                self.has_order |= is_order(&request);
+                self.drain =
+                    matches!(request, MdsRequest::RemoveCs { .. }).then_some(head.request).or(self.drain);
+            }
             _ => {}
         }
     }
@@ -93,7 +101,7 @@ struct FullServer {
     /// From here on it takes no new chunks, and from there on no rebuilds.
     limit_bytes: u64,
     job_limit_bytes: u64,
-    /// What guests had written to it.
+    /// What guests had written to it, and the rebuilds that rank above them.
     written_bytes: u64,
 }
 
@@ -339,7 +347,8 @@ impl Cluster {
             let (limit_bytes, used) =
                 (total - margin, cs.hosts.iter().filter_map(|host| self.jobs.used.get(host)));
             let job_limit_bytes = limit_bytes - margin.min(total / 20) / 2;
-            let written_bytes = self.jobs.needs.written.get(&cs.id).copied().unwrap_or(0);
+            let Needs { written, rescued, .. } = &self.jobs.needs;
+            let written_bytes = [written, rescued].iter().filter_map(|bytes| bytes.get(&cs.id)).sum();
             (used.sum::<u64>() >= limit_bytes).then_some(FullServer {
                 n,
                 limit_bytes,
@@ -381,7 +390,7 @@ impl Cluster {
             return;
         }
         let Some(applied) = self.newest_state().map(State::applied) else { return };
-        let seen = self.jobs.seen.take();
+        let seen = self.jobs.seen.replace_with(|seen| Seen { drain: seen.drain, ..Seen::default() });
         let is_disturbed = seen.has_order || !seen.faults.is_empty();
         let mut needs = std::mem::take(&mut self.jobs.needs);
         for (chunk, bytes, is_discard) in &seen.changes {
@@ -397,7 +406,8 @@ impl Cluster {
             self.jobs.refusal.iter_mut().for_each(|refusal| refusal.is_overtaken = true);
         }
         let is_stale = applied != index || !seen.changes.is_empty();
-        let has_changed = is_stale && self.newest_state().is_some_and(|state| needs.look(state));
+        let lost: Vec<CsId> = self.lost.iter().map(|n| self.cs[*n].id).collect();
+        let has_changed = is_stale && self.newest_state().is_some_and(|state| needs.look(state, &lost));
         if is_stale {
             self.jobs.looked = (applied, self.world.events());
         }

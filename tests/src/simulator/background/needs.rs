@@ -4,8 +4,9 @@
 //! the next one, or at the end. It needs one more of what a server holds at each of its faults, and of what guests write or
 //! free.
 //!
-//! So a copy that the jobs themselves undo is never needed, except a base whose chunks change meanwhile. The places come
-//! from the replicated state, and the sizes from the guests' messages: nothing here asks the master.
+//! So a copy that the jobs themselves undo is never needed, except a base whose chunks change meanwhile, and an
+//! unfinished one as far as guests may have taken its room. The places come from the replicated state, and the sizes from the
+//! guests' messages: nothing here asks the master.
 
 use mds::state::{Stage, State, queries};
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,6 +78,16 @@ struct Base {
     had: Option<Vec<CsId>>,
 }
 
+impl Base {
+    fn servers(&self) -> impl Iterator<Item = CsId> {
+        self.fragments.iter().flat_map(|(cs, next)| next.iter().chain([cs])).copied()
+    }
+
+    fn uses(&self, cs: CsId) -> bool {
+        self.servers().any(|server| server == cs)
+    }
+}
+
 /// What a guest has done to a chunk since the last look.
 #[derive(Default)]
 struct Touch {
@@ -93,9 +104,13 @@ pub struct Needs {
     touched: BTreeMap<ChunkId, Touch>,
     /// By the first sentence of the rule, and for faults.
     pub copies: u64,
+    /// The bases whose seals were given up.
+    given_up: u64,
     /// The space that guests may have taken on each server, and what they have freed on all.
     pub written: BTreeMap<CsId, u64>,
     pub freed: u64,
+    /// The fragments that each server has got for bases that could lose no other. They may take the margin.
+    pub rescued: BTreeMap<CsId, u64>,
     /// The chunk or base whose place has changed last.
     pub last_moved: ChunkId,
 }
@@ -110,7 +125,8 @@ fn extents_around(bytes: &Range<u32>) -> Range<u32> {
 
 impl Needs {
     pub fn space_bytes(&self) -> u64 {
-        self.copies + self.written.values().sum::<u64>()
+        let written: u64 = self.written.values().sum();
+        self.copies + written + self.given_up.min(written)
     }
 
     pub fn copy_bytes(&self) -> u64 {
@@ -123,8 +139,9 @@ impl Needs {
 
     /// The figures begin again at 0.
     pub fn reset(&mut self) {
-        (self.copies, self.freed) = (0, 0);
+        (self.copies, self.given_up, self.freed) = (0, 0, 0);
         self.written.clear();
+        self.rescued.clear();
         self.contents.values_mut().for_each(|contents| contents.counted.clear());
     }
 
@@ -153,7 +170,7 @@ impl Needs {
     }
 
     /// Follows the state. Returns whether a chunk or fragment has come, gone or changed.
-    pub fn look(&mut self, state: &State) -> bool {
+    pub fn look(&mut self, state: &State, lost: &[CsId]) -> bool {
         let (coded, mut has_changed) = (state.chunks().coded(), false);
         let mut changed_bases = BTreeSet::new();
         for view in queries::all_chunks(state) {
@@ -193,9 +210,10 @@ impl Needs {
             changed_bases.extend(chunk.place.bases());
             has_changed = true;
         }
-        has_changed |= self.look_at_bases(state);
+        has_changed |= self.look_at_bases(state, lost);
         changed_bases.into_iter().for_each(|base| self.add_base(base));
-        self.bases.retain(|id, _| coded.base(*id).is_some());
+        let gone = self.bases.extract_if(.., |id, _| coded.base(*id).is_none());
+        self.given_up += gone.filter(|(_, base)| !base.is_sealed).map(|(_, base)| base.bytes).sum::<u64>();
         has_changed
     }
 
@@ -209,7 +227,7 @@ impl Needs {
         }
     }
 
-    fn look_at_bases(&mut self, state: &State) -> bool {
+    fn look_at_bases(&mut self, state: &State, lost: &[CsId]) -> bool {
         let (coded, mut has_changed) = (state.chunks().coded(), false);
         for (id, record) in coded.bases(ChunkId(0)) {
             let fragments: Vec<_> = record.fragments.iter().map(|f| (f.cs, f.next)).collect();
@@ -226,13 +244,22 @@ impl Needs {
             let thinnest = data * (1 + u64::from(record.parity));
             let stored = record.sealed.as_ref().map_or(thinnest, |sealed| sealed.stored_extents.into());
             let fragment = data.min(stored.div_ceil(1 + u64::from(record.parity)));
+            let before = self.bases.remove(&id);
             let base = Base {
                 bytes: (stored + fragments.len() as u64) * EXTENT_BYTES,
                 fragment_bytes: (fragment + 1) * EXTENT_BYTES,
-                had: self.bases.remove(&id).and_then(|base| base.had),
+                had: before.as_ref().and_then(|base| base.had.clone()),
                 fragments,
                 is_sealed,
             };
+            let can_lose_none = |base: &Base| {
+                base.fragments.iter().filter(|(cs, _)| lost.contains(cs)).count() >= record.parity.into()
+            };
+            if let Some(before) = before.filter(|base| base.is_sealed && can_lose_none(base)) {
+                for cs in base.servers().filter(|cs| !before.uses(*cs)) {
+                    *self.rescued.entry(cs).or_default() += base.fragment_bytes;
+                }
+            }
             self.bases.insert(id, base);
             (has_changed, self.last_moved) = (true, id);
         }

@@ -14,6 +14,7 @@ use crate::master::chunks::placement::{self, BasePolicy, Claim, CsView, Deviatio
 use crate::master::chunks::risk::{self, Risk};
 use crate::master::chunks::scan_budget::ScanBudget;
 use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::chunks::sizes::fragment_bytes;
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::Servers;
 use crate::server::Context;
@@ -105,7 +106,7 @@ impl<'a> Subject<'a> {
     }
 
     fn bytes_of_fragment(&self) -> u64 {
-        bytes_of_fragment(self.record)
+        fragment_bytes(self.record)
     }
 
     fn uses(&self, cs: CsId) -> bool {
@@ -451,7 +452,7 @@ impl Rebuilder {
                     let others =
                         record.fragments.iter().map(|other| other.cs).filter(|cs| *cs != fragment.cs);
                     let from = others.take(record.encoding().data.into()).collect();
-                    let piece = Piece::Fragment { from, bytes: bytes_of_fragment(record) };
+                    let piece = Piece::Fragment { from, bytes: fragment_bytes(record) };
                     self.rebuilt.push(Copied { piece, to: on, began, ended: cx.now() });
                 }
                 (moves || fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: false })
@@ -475,11 +476,6 @@ impl Rebuilder {
         };
         step.into_iter().for_each(|step| _ = jobs.propose(id, CodingOp::Fragment { fragment: id, step }, cx));
     }
-}
-
-fn bytes_of_fragment(record: &BaseRecord) -> u64 {
-    let extents = record.sealed.as_ref().map_or(0, |sealed| sealed.stored_extents);
-    u64::from(extents).div_ceil(record.fragments.len() as u64) * wire::extents::EXTENT_BYTES
 }
 
 fn loss_text(base: ChunkId, state: &State) -> String {
@@ -535,8 +531,9 @@ fn new_place(
         placement::choose(&candidates, policy, 1, 1, &beside, random)?.pop()
     };
     let chosen = chosen.or_else(on_restricted).ok_or(Outlook::Done)?;
-    let has_room = |server: &CsView| server.room_for(Claim::Repair) > jobs.reserved(chosen);
-    let fits = missing.is_below_minimum || world.view(chosen).is_some_and(has_room);
+    let claim = if missing.is_below_minimum { Claim::BelowMinimum } else { Claim::Repair };
+    let fits =
+        world.view(chosen).is_some_and(|view| jobs.leave_room(view, claim, subject.bytes_of_fragment()));
     if !fits || !scheduler.may_receive(chosen, Priority::Repair) {
         return Err(Outlook::Again);
     }

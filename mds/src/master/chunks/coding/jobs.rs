@@ -3,6 +3,7 @@
 
 use super::chunks::ConvertTask;
 use super::fragments::RebuildTask;
+use crate::master::chunks::placement::{Claim, CsView};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::master::chunks::work::{Job, Reason, WorkTable};
 use crate::master::servers::registry::CsRegistry;
@@ -67,6 +68,11 @@ impl<'a> Jobs<'a> {
     /// The bytes that copies and jobs take on a server, and that its reports may lack.
     pub fn reserved(&self, cs: CsId) -> u64 {
         self.work.reserved(cs)
+    }
+
+    /// See [`WorkTable::leaves_room`].
+    pub fn leave_room(&self, server: &CsView, claim: Claim, bytes: u64) -> bool {
+        self.work.leaves_room(server, claim, || bytes)
     }
 
     /// Whether work that may soon give it back has space on a server. A copy that stands still keeps its space.

@@ -102,8 +102,9 @@ impl<'a> Planner<'a, '_> {
         };
         let hops: Vec<BatchHop> = steps.iter().map(hop).collect();
         for Hop { from, to, flow } in hops.iter().map(|hop| hop.rest) {
-            let (rule, levels) = (std::panic::Location::caller(), [from, to].map(|cs| self.levels.get(cs)));
-            tracing::debug!(%rule, ?chunks, from = from.0, to = to.0, ?flow, ?levels, "move_planned");
+            let (rule, levels) =
+                (std::panic::Location::caller(), || [from, to].map(|cs| self.levels.get(cs)));
+            tracing::debug!(%rule, ?chunks, from = from.0, to = to.0, ?flow, levels = ?levels(), "move_planned");
             self.levels.shift(&Hop { from, to, flow });
         }
         self.moves.add(chunks, hops, priority, self.launcher);

@@ -21,14 +21,6 @@ pub fn copy_bytes(chunk: ChunkId, from: CsId, to: Option<CsId>, world: &World<'_
     world.sizes_on(from).expected().all_taken(&[chunk], to)
 }
 
-/// Whether the recent copies and jobs on a server leave room for another copy. It has to fit beside them, or together they
-/// would take the space that guests need.
-pub fn admits(server: &CsView, claim: Claim, bytes: impl FnOnce() -> u64, work: &WorkTable) -> bool {
-    let reserved = work.reserved(server.cs);
-    let needed = if reserved > 0 { reserved + bytes() } else { reserved };
-    server.room_for(claim) > needed || on(Mutant::RepairFillsCluster)
-}
-
 #[derive(Default)]
 pub struct FreeSpace {
     /// Deletions that the reports of their servers may not show yet.

@@ -4,12 +4,13 @@
 //! span however large the file is.
 
 use crate::server::{Context, Waiter};
-use crate::state::queries::space::{Disk, MIN_COUNTED_BYTES, disk_of, is_counted};
+use crate::state::queries::space::{Disk, disk_of, is_counted};
 use crate::state::{ALL_INDEXES, Command, Internal, SpaceOp, State, StoredSpace, queries};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use wire::space::MIN_COUNTED_BYTES;
 use wire::{ChunkId, FileId};
 
 const SPAN: u32 = 8;
