@@ -25,7 +25,7 @@ const OWED_BYTES: u64 = 32 << 20;
 /// How often to check the free space of the file system.
 pub const CHECK_DISK_EVERY: Duration = Duration::from_millis(100);
 /// Direct writes leave this part of the capacity in whole extents, for large writes.
-const WHOLE_SHARE: u64 = 32;
+const WHOLE_SHARE: u64 = 64;
 
 /// The space that a write needs, as far as is known without reading map pages.
 pub struct Needs {

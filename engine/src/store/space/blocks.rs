@@ -37,6 +37,18 @@ impl Region {
     fn class(&self) -> Option<u16> {
         (self.count > 0).then(|| self.in_runs.div_ceil(CLASS_BLOCKS))
     }
+
+    /// Which blocks are free and have a free neighbour: the last of the extent before, the 16 of this one, and the first of
+    /// the next.
+    #[inline]
+    fn in_runs_around(&self, nth: usize) -> u32 {
+        let free_of = |nth: usize| u64::from(self.free.get(nth).copied().unwrap_or(0));
+        let free = free_of(nth.wrapping_sub(1))
+            | free_of(nth) << EXTENT_BLOCKS
+            | free_of(nth + 1) << (2 * EXTENT_BLOCKS);
+        let in_runs = free & (free << 1 | free >> 1);
+        (in_runs >> (EXTENT_BLOCKS - 1)) as u32 % (1 << (EXTENT_BLOCKS + 2))
+    }
 }
 
 #[derive(Default)]
@@ -112,10 +124,11 @@ impl FreeBlocks {
     pub fn set(&mut self, extent: u32, free: u16) {
         let (number, mut region) = (extent / REGION_EXTENTS, self.region(extent));
         let (before, from) = (region.count, region.class());
-        let replaced = std::mem::replace(&mut region.free[(extent % REGION_EXTENTS) as usize], free);
+        let nth = (extent % REGION_EXTENTS) as usize;
+        region.in_runs -= region.in_runs_around(nth).count_ones() as u16;
+        let replaced = std::mem::replace(&mut region.free[nth], free);
         region.count = before + free.count_ones() as u16 - replaced.count_ones() as u16;
-        region.in_runs += in_runs(free).count_ones() as u16;
-        region.in_runs -= in_runs(replaced).count_ones() as u16;
+        region.in_runs += region.in_runs_around(nth).count_ones() as u16;
         self.regions.set(number.into(), region);
         self.count = self.count + u64::from(region.count) - u64::from(before);
         if from != region.class() {
@@ -159,9 +172,10 @@ impl FreeBlocks {
     pub fn peek(&mut self) -> Option<u64> {
         while !self.cursor.is_empty() {
             let (extent, nth) = (extent_of(self.cursor.start), self.cursor.start % u64::from(EXTENT_BLOCKS));
-            let free = self.of(extent);
+            let (region, in_region) = (self.region(extent), (extent % REGION_EXTENTS) as usize);
+            let (free, in_runs) = (region.free[in_region], || (region.in_runs_around(in_region) >> 1) as u16);
             let ends_run = if extent_of(self.next_of_run) == extent { bit_of(self.next_of_run) } else { 0 };
-            let wanted = if self.skips_lone { in_runs(free) | free & ends_run } else { free };
+            let wanted = if self.skips_lone { in_runs() | free & ends_run } else { free };
             match wanted >> nth {
                 0 => self.cursor.start = home_of(extent).end,
                 free => {
@@ -182,11 +196,6 @@ impl FreeBlocks {
     }
 }
 
-/// The bits that have a neighbour.
-fn in_runs(free: u16) -> u16 {
-    free & (free << 1 | free >> 1)
-}
-
 fn bit_of(block: u64) -> u16 {
     1 << (block % u64::from(EXTENT_BLOCKS))
 }
@@ -198,13 +207,16 @@ mod tests {
     #[test]
     fn the_emptiest_region_is_given_out_in_order_and_lone_blocks_last() {
         let mut blocks = FreeBlocks::default();
-        [3, 9].into_iter().chain(300..310).chain([511, 512]).for_each(|block| blocks.add(block));
-        assert_eq!((blocks.count(), blocks.most_in_a_region()), (14, 16));
+        [3, 9, 31, 32].into_iter().chain(300..310).chain([511, 512]).for_each(|block| blocks.add(block));
+        assert_eq!((blocks.count(), blocks.most_in_a_region()), (16, 16));
         let mut drain = || {
             blocks.open_emptiest();
             std::iter::from_fn(|| blocks.take_next()).collect::<Vec<_>>()
         };
-        assert_eq!([(); 4].map(|()| drain()), [(300..310).collect(), vec![3, 9], vec![511], vec![512]]);
+        assert_eq!(
+            [(); 5].map(|()| drain()),
+            [(300..310).collect(), vec![31, 32], vec![3, 9], vec![511], vec![512]]
+        );
         assert_eq!((blocks.count(), blocks.most_in_a_region(), blocks.take(3)), (0, 0, false));
     }
 }
