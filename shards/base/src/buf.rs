@@ -374,10 +374,15 @@ impl BufMut {
     }
 
     /// Like [`BufMut::scratch`], for a frame's payload. Small ones wait in memory and are written back together with
-    /// others. The arena is for those that go straight to the disk.
+    /// others. The arena is for those that go straight to the disk. Batches come in all lengths, and a buffer for each
+    /// length would crowd the processor's cache.
     #[inline]
     pub fn for_payload(len: usize) -> Self {
-        if len >= ARENA_PAYLOAD_BYTES { Self::for_disk(len) } else { Self::scratch(len) }
+        match len {
+            ..=BLOCK_BYTES => Self::scratch(len),
+            ARENA_PAYLOAD_BYTES.. => Self::for_disk(len),
+            _ => BufMut::new(obtain(len.next_power_of_two()), len),
+        }
     }
 
     /// Like [`BufMut::scratch`], for metadata: short buffers are not block-aligned.
