@@ -6,14 +6,12 @@
 use super::packing::{GROUP_BYTES, GROUP_HEAD_BYTES, Group};
 use super::{Compression, GROUP_BLOCKS, Geometry, Packing};
 use crate::{BLOCK_BYTES, BlockCrc};
-use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
 use std::ops::Range;
 
 /// The most blocks that are compressed at once, which takes about half a millisecond.
 const SLICE_BLOCKS: u32 = 64;
 
 struct Compressor {
-    table: CompressTable,
     /// The last group that was compressed, and rubbish behind it.
     stored: Vec<u8>,
 }
@@ -21,15 +19,15 @@ struct Compressor {
 impl Compressor {
     fn new(compression: Compression) -> Compressor {
         let Compression::Lz4 = compression;
-        let stored = vec![0; GROUP_HEAD_BYTES + get_maximum_output_size(GROUP_BYTES)];
-        Compressor { table: CompressTable::small(), stored }
+        let most_bytes = lz4::block::compress_bound(GROUP_BYTES).expect("a group is small");
+        Compressor { stored: vec![0; GROUP_HEAD_BYTES + most_bytes] }
     }
 
     /// The group and its bytes without padding, unless it gains too little. `data`: its blocks without the holes.
     fn compress(&mut self, raw: Group, data: &[u8]) -> Option<(Group, &[u8])> {
         let (head, rest) = self.stored.split_at_mut(GROUP_HEAD_BYTES);
         let length =
-            compress_into_with_table(data, rest, &mut self.table).expect("it has room for the worst");
+            lz4::block::compress_to_buffer(data, None, false, rest).expect("it has room for the worst");
         let group = raw.compressed_to(GROUP_HEAD_BYTES + length)?;
         head[..4].copy_from_slice(&crate::crc(data).to_le_bytes());
         head[4..].copy_from_slice(&(length as u16).to_le_bytes());

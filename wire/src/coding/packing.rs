@@ -279,7 +279,8 @@ impl Packing {
 fn decompress(group: &[u8], to: &mut [u8]) -> bool {
     let length = usize::from(u16::from_le_bytes([group[4], group[5]]));
     let Some(compressed) = group[GROUP_HEAD_BYTES..].get(..length) else { return false };
-    lz4_flex::block::decompress_into(compressed, to).is_ok_and(|bytes| bytes == to.len())
+    lz4::block::decompress_to_buffer(compressed, Some(to.len() as i32), to)
+        .is_ok_and(|bytes| bytes == to.len())
         && crate::crc(to) == u32_at(group, 0)
 }
 

@@ -46,11 +46,11 @@ pub(super) struct Compressed(Arc<[u8]>);
 
 impl Compressed {
     pub fn of(bytes: &[u8]) -> Compressed {
-        Compressed(lz4_flex::block::compress_prepend_size(bytes).into())
+        Compressed(lz4::block::compress(bytes, None, true).expect("a part has less than 2 GB").into())
     }
 
     pub fn bytes(&self) -> Vec<u8> {
-        lz4_flex::block::decompress_size_prepended(&self.0).expect("this process has compressed them")
+        lz4::block::decompress(&self.0, None).expect("this process has compressed them")
     }
 }
 
