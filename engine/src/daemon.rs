@@ -120,7 +120,7 @@ fn run(args: &Args) -> Result<(), String> {
     let disk_time = DiskTime::default();
     let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
     let heartbeats = HeartbeatBoard::of(control.shards);
-    let is_flash = is_flash(&args.dir);
+    let is_flash = shards::device::Device::below(&args.dir).is_flash();
     let pinned = cores::of_shards(&control.cores, &cores::usable(&control.cores), control.shards);
     let ports = Some(Ports::new(&args.dir, &args.etc, &control));
     let memory = HostMemory::read(&args.etc).unwrap_or_else(|why| {
@@ -293,13 +293,6 @@ fn shard_config(
         slow_request: Duration::from_millis(args.slow_request_ms),
         chain_from_bytes: args.chain_kib.saturating_mul(1024),
     }
-}
-
-/// Memory has no seeks either. A virtual disk says that it rotates, whatever is below it.
-fn is_flash(dir: &Path) -> Option<bool> {
-    let device = shards::device::Device::below(dir);
-    let rotates = if device.in_memory { Some(false) } else { device.rotational };
-    rotates.filter(|rotates| !rotates || !device.is_virtual).map(|rotates| !rotates)
 }
 
 /// This file says that all shards were created. From then on a missing shard is an error, and is never created again.

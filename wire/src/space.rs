@@ -3,6 +3,9 @@
 use crate::ChunkId;
 use rkyv::{Archive, Deserialize, Serialize};
 
+/// Smaller files are not counted: they take their size.
+pub const MIN_COUNTED_BYTES: u64 = 1 << 20;
+
 /// The most counts, changed chunks or queries in one message.
 pub const MAX_COUNTS: usize = 1024;
 

@@ -70,6 +70,12 @@ impl Device {
         }
     }
 
+    /// Memory has no seeks either. `None` for a virtual disk that says that it rotates, as they do whatever is below them.
+    pub fn is_flash(&self) -> Option<bool> {
+        let rotates = if self.in_memory { Some(false) } else { self.rotational };
+        rotates.filter(|rotates| !rotates || !self.is_virtual).map(|rotates| !rotates)
+    }
+
     /// Bytes written to it since the machine started, by all programs. `None` if there is no block device.
     pub fn written_bytes(&self) -> Option<u64> {
         let stat = std::fs::read_to_string(format!("/sys/class/block/{}/stat", self.name.as_ref()?)).ok()?;

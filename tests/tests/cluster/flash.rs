@@ -23,7 +23,7 @@ fn the_chunks_of_a_disk_on_flash_have_one_primary_unless_it_is_to_be_spread() {
         BTreeSet::from_iter(chunks.iter().map(|chunk| chunk["primary"].as_u64())).len()
     };
     let device = Device::below(&c.dir.0);
-    assert_eq!(primaries("together") == 1, device.in_memory || device.rotational == Some(false));
+    assert_eq!(primaries("together") == 1, device.is_flash() == Some(true));
     c.admin(&["set-attr", "/", "keep-together=off"]);
     assert!(primaries("spread") > 1);
 }

@@ -5,12 +5,11 @@ use shards::Timestamp;
 use std::ops::Range;
 use std::time::Duration;
 use wire::extents::EXTENT_BYTES;
+use wire::space::MIN_COUNTED_BYTES;
 use wire::usage::FileCounts;
 
 /// Chunk servers have counted a chunk by then. Their counts are exact, and the estimate takes overwrites for new data.
 const LIFE: Duration = Duration::from_secs(10);
-/// The MDS counts no smaller file.
-const MIN_SIZE_BYTES: u64 = 1 << 20;
 
 #[derive(Default)]
 pub struct Estimate {
@@ -64,12 +63,12 @@ impl Estimate {
 
     /// The data of a file of this size, if it has holes of which the MDS may not know.
     pub fn data_bytes(&self, size: u64) -> Option<u64> {
-        self.data_bytes.filter(|bytes| self.is_in_use() && size >= MIN_SIZE_BYTES && *bytes < size)
+        self.data_bytes.filter(|bytes| self.is_in_use() && size >= MIN_COUNTED_BYTES && *bytes < size)
     }
 
     /// The same, or the size if the holes that the MDS was told of are filled. `None` if the MDS knows.
     pub fn untold_bytes(&self, size: u64) -> Option<u64> {
-        let filled = (self.was_told && self.is_in_use() && size >= MIN_SIZE_BYTES).then_some(size);
+        let filled = (self.was_told && self.is_in_use() && size >= MIN_COUNTED_BYTES).then_some(size);
         self.data_bytes(size).or(filled).filter(|_| !self.is_told)
     }
 

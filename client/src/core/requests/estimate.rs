@@ -21,6 +21,11 @@ pub fn add_loads_of_lane(cx: &mut Context, loads: Vec<(FileId, FileCounts)>) {
     cx.throttles.loads().add(loads);
 }
 
+pub fn add_loads_of_own_lane(cx: &mut Context) {
+    let loads = cx.lanes.own().take_loads();
+    add_loads_of_lane(cx, loads);
+}
+
 pub struct TellEstimate {
     pub file: FileId,
 }
@@ -45,8 +50,8 @@ impl Kind for TellEstimate {
         if wait == Wait::Answer {
             return done(ended.status()?);
         }
-        let (file, loads) = (self.file, cx.lanes.own().take_loads());
-        add_loads_of_lane(cx, loads);
+        let file = self.file;
+        add_loads_of_own_lane(cx);
         let f = cx.files.usable(file)?;
         let size = f.size.bytes();
         // It is told as a part of the size, so the MDS must have the same.

@@ -53,8 +53,7 @@ pub fn set_share(cx: &mut Context, directory: FileId, share: Throughput) {
 /// Adds the counts of the last second to the usage records, and sends those that are due. Returns the counts.
 pub fn account(cx: &mut Context) -> Vec<(FileId, FileCounts)> {
     let now = cx.io.now();
-    let of_lane = cx.lanes.own().take_loads();
-    super::estimate::add_loads_of_lane(cx, of_lane);
+    super::estimate::add_loads_of_own_lane(cx);
     cx.volumes.add(cx.lanes.own().take_volume_counts());
     let loads = cx.throttles.loads().take();
     let accounts = &mut cx.volumes.accounts;

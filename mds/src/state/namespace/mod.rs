@@ -474,8 +474,7 @@ impl Namespace {
     /// Keeps what a writer believes its file to hold, if the sums can't tell yet.
     pub(in crate::state) fn set_estimate(&mut self, file: FileId, data_bytes: u64) {
         let estimate = Estimate { data_bytes, chunks: self.chunk_count_of(file) }.encode();
-        if super::queries::footprint(self, file).size_bytes >= super::queries::space::MIN_COUNTED_BYTES
-            && self.has_uncounted_chunks(file)
+        if self.has_uncounted_chunks(file)
             && let Ok(inode) = self.inode_mut(file)
         {
             inode.change_extras(|extras| extras.xattrs.insert(FILL_XATTR.into(), estimate));

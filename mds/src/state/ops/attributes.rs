@@ -6,8 +6,8 @@ use super::{Answered, Tables};
 use crate::state::answer::refuse;
 use crate::state::namespace::{Body, FILL_XATTR, MARK_XATTR, Namespace, acl};
 use crate::state::queries::mark_of;
-use crate::state::queries::space::MIN_COUNTED_BYTES;
 use wire::mds_api::{AttrChange, FileKind, MdsReply, mode_bits};
+use wire::space::MIN_COUNTED_BYTES;
 use wire::{ChunkId, ClientId, FileId, Status};
 
 const MOST_XATTR_BYTES: usize = 64 << 10;

@@ -150,9 +150,11 @@ fn set_fill(
         return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
     }
     if namespace.rules().takes_estimates() {
-        let size_bytes = u128::from(namespace.attr(file)?.size_bytes);
-        let data_bytes = (size_bytes * u128::from(fill.min(FULL)) / u128::from(FULL)) as u64;
-        namespace.set_estimate(file, data_bytes - data_bytes % BLOCK_BYTES as u64);
+        let size_bytes = namespace.attr(file)?.size_bytes;
+        if size_bytes >= wire::space::MIN_COUNTED_BYTES {
+            let data_bytes = (u128::from(size_bytes) * u128::from(fill.min(FULL)) / u128::from(FULL)) as u64;
+            namespace.set_estimate(file, data_bytes - data_bytes % BLOCK_BYTES as u64);
+        }
     } else {
         namespace.inode_mut(file)?.change_extras(|extras| match fill {
             FULL.. => extras.xattrs.remove(FILL_XATTR),

@@ -10,11 +10,8 @@ use base::mutant::{Mutant, on};
 use smallvec::SmallVec;
 use std::ops::Range;
 use wire::extents::EXTENT_BYTES;
-use wire::space::{ChunkCount, CountQuery};
+use wire::space::{ChunkCount, CountQuery, MIN_COUNTED_BYTES};
 use wire::{BLOCK_BYTES, ChunkId, FileId};
-
-/// Smaller files are not counted: they take their size.
-pub const MIN_COUNTED_BYTES: u64 = 1 << 20;
 
 pub fn is_counted(state: &State, file: FileId) -> bool {
     let is_large = super::footprint(state.namespace(), file).size_bytes >= MIN_COUNTED_BYTES;

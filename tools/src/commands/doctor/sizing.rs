@@ -42,7 +42,7 @@ impl Server {
 
 pub fn check(tree: &Tree, context: &Context) -> Vec<Finding> {
     let server = |(dir, control): (PathBuf, CsControl)| Server {
-        is_flash: Device::below(&dir).rotational == Some(false),
+        is_flash: Device::below(&dir).is_flash() == Some(true),
         node: sysfs::numa_node(&sysfs::below(&dir)),
         ports: ports::kept(&dir),
         dir,
