@@ -67,6 +67,8 @@ pub struct OverlayBlock {
     pub generation: u64,
     /// The block may need a new extent when it is written back.
     needs_extent: bool,
+    /// It needs one, and came before the other waiting blocks of that extent.
+    leads_extent: bool,
     /// No neighbour was waiting when it came, so it needs a disk request of its own.
     is_apart: bool,
 }
@@ -138,7 +140,15 @@ impl Overlay {
         let older = self.key_at(rank, block);
         let has_neighbour = rank > 0 && self.key_at(rank - 1, block - 1).is_some()
             || self.key_at(rank + usize::from(older.is_some()), block + 1).is_some();
-        let mut newer = backlog.add(newer, !has_neighbour);
+        let is_first = || match older {
+            Some(key) => self.blocks[key].leads_extent,
+            None => {
+                let mut nearest = self.order[rank.saturating_sub(1)..].iter().take(2);
+                nearest.all(|listed| u32::from(listed.number) / EXTENT_BLOCKS != block / EXTENT_BLOCKS)
+            }
+        };
+        let leads_extent = newer.needs_extent && is_first();
+        let mut newer = backlog.add(newer, !has_neighbour, leads_extent);
         if let Some(key) = older {
             // A replay may find a direct write torn, and then needs the older record. So the checkpoint that trims that one
             // takes this block in its place, which needs no request.
@@ -239,6 +249,8 @@ pub struct Backlog {
     apart: usize,
     /// Upper bound for the extents that these blocks need.
     pub extents: usize,
+    /// The same with each extent counted once. That is for reports: it is too low after some discards.
+    pub likely_extents: usize,
     /// Number of map pages in the `awaited` masks of all chunks.
     pub map_pages: u32,
     /// How many of them were not in memory.
@@ -278,6 +290,7 @@ impl Backlog {
         &mut self,
         NewBlock { held, crc, position, needs_extent }: NewBlock,
         is_apart: bool,
+        leads_extent: bool,
     ) -> OverlayBlock {
         let is_apart = is_apart && !held.is_direct();
         self.blocks += 1;
@@ -285,8 +298,17 @@ impl Backlog {
         self.apart += usize::from(is_apart);
         self.in_memory += usize::from(matches!(held, Held::Memory(_)));
         self.extents += usize::from(needs_extent);
+        self.likely_extents += usize::from(leads_extent);
         self.generation += 1;
-        OverlayBlock { held, crc, position, generation: self.generation, needs_extent, is_apart }
+        OverlayBlock {
+            held,
+            crc,
+            position,
+            generation: self.generation,
+            needs_extent,
+            leads_extent,
+            is_apart,
+        }
     }
 
     pub fn remove(&mut self, block: OverlayBlock) {
@@ -299,6 +321,7 @@ impl Backlog {
         self.apart -= usize::from(block.is_apart);
         self.in_memory -= usize::from(matches!(block.held, Held::Memory(_)));
         self.extents -= usize::from(block.needs_extent);
+        self.likely_extents -= usize::from(block.leads_extent);
     }
 
     /// About how many disk requests the write-back of all blocks takes.

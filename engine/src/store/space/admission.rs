@@ -37,6 +37,8 @@ pub struct Needs {
     pub is_direct: bool,
     /// So many of its whole extents go that way too, for lack of free ones.
     pub diverted_extents: u32,
+    /// There will be free blocks for it when the waiting writes have their extents.
+    gets_blocks_soon: bool,
     whole_extents: u64,
     /// Extents that its small blocks may need when they are written back.
     pub small_extents: u64,
@@ -52,6 +54,7 @@ impl Needs {
             is_all_small,
             is_direct: false,
             diverted_extents: 0,
+            gets_blocks_soon: false,
             whole_extents: 0,
             small_extents: 0,
             bytes: 0,
@@ -189,17 +192,25 @@ impl Admission {
     /// Total and free bytes for new data. With a budget they are equal parts of the server's, so that they add up.
     pub fn total_and_free(&mut self, space: &Space, chunks: &Chunks) -> (u64, u64) {
         let mut total = u64::from(space.extents.total()) - owed_extents(space);
-        let used = u64::from(space.extents.in_use()) + chunks.backlog.extents as u64;
+        // The checkpoint frees a block for each one that a direct write has taken.
+        let twice = (chunks.backlog.direct / EXTENT_BLOCKS as usize) as u64;
+        let used =
+            (u64::from(space.extents.in_use()) + chunks.backlog.likely_extents as u64).saturating_sub(twice);
         let mut free = total.saturating_sub(used);
         if let Some(account) = &mut self.account {
             let (named, reserve) = (named_extents(space), reserve_of(account.share_extents()));
             account.publish(named);
             total = account.share_extents() - reserve;
             let part = account.free_extents(named) / account.shards();
-            free = free.min(part.saturating_sub(reserve + used - named));
+            free = free.min(part.saturating_sub(reserve + used.saturating_sub(named)));
         }
-        // Free blocks have their space in the file system, but their map pages need some too.
-        let in_file = if self.disk_free_bytes > DISK_RESERVE_BYTES { space.free_blocks() } else { 0 };
+        // Free blocks have their space in the file system, but their map pages need some too. And they are of no use to
+        // another shard that has run out of space there.
+        let are_usable = match self.sharers {
+            1 => self.disk_free_bytes > DISK_RESERVE_BYTES,
+            _ => !self.is_disk_tight(space, chunks),
+        };
+        let in_file = if are_usable { space.free_blocks() } else { 0 };
         let on_disk = self.disk_free_bytes.saturating_sub(DISK_RESERVE_BYTES) + in_file * BLOCK_BYTES as u64;
         (total * EXTENT_BYTES, (free * EXTENT_BYTES).min(on_disk))
     }
@@ -263,8 +274,13 @@ impl Admission {
         if needs.whole_extents == 0 || space.extents.blocks.count() == 0 {
             return;
         }
-        let takes_none =
-            space.extents.blocks.count() >= blocks.len() as u64 && self.must_not_grow(space, chunks);
+        // The checkpoint needs as many blocks again for the extents. Without them it would take holes of the file, and leave
+        // free blocks that have no space.
+        let left = space.extents.blocks.count().checked_sub(2 * blocks.len() as u64);
+        let left = left.filter(|_| self.must_not_grow(space, chunks));
+        let claimed = chunks.backlog.direct as u64 + self.promised_extents * u64::from(EXTENT_BLOCKS);
+        let takes_none = left.is_some_and(|left| left >= claimed);
+        needs.gets_blocks_soon = left.is_some() && !takes_none;
         let free = if takes_none { 0 } else { space.extents.free_whole().into() };
         let diverted = needs.whole_extents.saturating_sub(free);
         if diverted > 0 {
@@ -293,7 +309,8 @@ impl Admission {
         let waiting = if needs.is_new { backlog_bytes(space, chunks) } else { 0 };
         let fits_on_disk = needs.bytes == 0 || self.disk_free_bytes >= needs.bytes + waiting + reserve;
         // Each waiting block of a diverted extent counts as an extent, until its checkpoint.
-        let fits_soon = chunks.backlog.direct > 0 && self.disk_free_bytes >= needs.bytes + reserve;
+        let fits_soon = chunks.backlog.direct > 0 && self.disk_free_bytes >= needs.bytes + reserve
+            || needs.gets_blocks_soon && self.disk_free_bytes >= reserve;
         let of_budget = match &self.account {
             // An overwrite frees as much as it takes, so it is never refused for what other shards have taken.
             Some(account) if needs.is_new => self.judge_budget(account, needs, is_optional, space, chunks),

@@ -188,7 +188,10 @@ fn a_store_that_was_90_percent_full_for_ten_times_its_size_in_small_writes_keeps
     assert!(guest.direct_blocks() > 10 * 1152, "{}", guest.direct_blocks());
     guest.b.rest(15);
     assert_eq!(guest.b.space().1, free);
-    assert!(guest.b.store.space.extents.free_whole() >= 4, "some extents stay whole for large writes");
+    assert!(
+        guest.b.store.space.extents.free_whole() >= 9 * 16 / 64,
+        "some extents stay whole for large writes"
+    );
     // These use up the whole extents, and go on in free blocks.
     (0..CHUNK_BLOCKS).step_by(32).for_each(|first| guest.put(0, first, 32).unwrap());
     guest.chunks.push(vec![0; CHUNK_BLOCKS as usize]);
@@ -213,6 +216,22 @@ fn large_writes_fill_the_free_blocks_when_no_extent_is_whole() {
 }
 
 #[test]
+fn new_data_that_waits_in_free_blocks_lowers_the_reported_space_by_its_size() {
+    let mut guest = Guest::new(6);
+    guest.overwrite(12_288, DEPTH);
+    guest.b.rest(15);
+    guest.chunks.push(vec![0; CHUNK_BLOCKS as usize]);
+    let (free, mut most_waiting) = (guest.b.space().1, 0);
+    for first in (0..CHUNK_BLOCKS).step_by(64) {
+        guest.put(6, first, 64).unwrap();
+        most_waiting = most_waiting.max(guest.b.store.chunks.backlog.direct);
+        let (written, left) = (u64::from(first + 64) * BLOCK_BYTES as u64, guest.b.space().1);
+        assert!((left + written).abs_diff(free) <= 1 << 20, "{written} bytes have left {left} of {free}");
+    }
+    assert!(most_waiting >= 64, "no write has gone to free blocks");
+}
+
+#[test]
 fn free_blocks_serve_new_data_when_another_program_has_taken_the_file_systems_space() {
     let mut guest = Guest::new(4);
     guest.overwrite(12_288, DEPTH);
@@ -226,6 +245,36 @@ fn free_blocks_serve_new_data_when_another_program_has_taken_the_file_systems_sp
     assert!(!guest.b.store.is_full_for(&mut guest.b.io, ChunkId(4), &(0..CHUNK_BLOCKS)));
     guest.add_chunk(CHUNK_BLOCKS).unwrap();
     guest.verify();
+}
+
+#[test]
+fn new_data_in_free_blocks_leaves_the_file_system_its_reserve() {
+    let mut guest = Guest::new(2);
+    guest.overwrite(12_288, DEPTH);
+    guest.b.rest(30);
+    let most = guest.b.io.disk().used_bytes() + (1 << 20);
+    guest.b.io.disk().set_capacity(most + DISK_RESERVE_BYTES);
+    guest.b.pass(CHECK_DISK_EVERY);
+    let (free, before) = (guest.b.space().1, guest.b.store.mapped_bytes());
+    while guest.add_chunk(CHUNK_BLOCKS).is_ok() {}
+    guest.b.rest(30);
+    let (used, added) = (guest.b.io.disk().used_bytes(), guest.b.store.mapped_bytes() - before);
+    assert!(used <= most, "{used} bytes of at most {most}");
+    assert!(free > 8 << 20 && added + (2 << 20) >= free, "{added} of {free} free bytes were written");
+    guest.verify();
+}
+
+#[test]
+fn a_server_of_several_shards_does_not_report_free_blocks_on_a_full_file_system() {
+    let config = on_flash(StoreConfig { overlay_bytes: 4 << 20, sharers: 2, ..config() });
+    let mut guest = Guest::on(Bench::open(TestIo::new(1), &config), 2);
+    guest.overwrite(12_288, DEPTH);
+    guest.b.rest(30);
+    assert!(guest.b.store.space.free_blocks() > 3000);
+    let used = guest.b.io.disk().used_bytes();
+    guest.b.io.disk().set_capacity(used + DISK_RESERVE_BYTES + (2 << 20));
+    guest.b.pass(CHECK_DISK_EVERY);
+    assert_eq!(guest.b.space().1, 1 << 20);
 }
 
 #[test]
