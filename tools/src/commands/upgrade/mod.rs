@@ -36,7 +36,8 @@ pub fn upgrade(context: &Context, arguments: &Arguments) -> Outcome {
             )?;
         }
         link.ask(ask::Finalize { level: FeatureLevel::NEWEST })?;
-        versions = link.ask(ask::GetVersions)?;
+        // The chunk servers register anew at the new level, and the master does not know their versions meanwhile.
+        versions.cluster_info = link.ask(ask::GetVersions)?.cluster_info;
     }
     context.tell_page(facts(&versions), &text(context.cluster()?, &versions))
 }
