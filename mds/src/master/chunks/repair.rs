@@ -39,6 +39,7 @@ mod targets;
 mod world;
 
 pub use super::work::Stage;
+pub use departures::Departures;
 pub use levels::{FAR_ABOVE, Level, lowers_imbalance};
 use world::Version;
 pub use world::World;

@@ -159,7 +159,7 @@ impl JobCheck {
 
     /// Whether a job is under way, as far as the last look has shown.
     pub fn is_busy(&self) -> bool {
-        self.needs.unfinished().is_some()
+        self.needs.unfinished(false).is_some()
     }
 }
 
@@ -257,7 +257,8 @@ impl Cluster {
         self.first_counted_event = events;
         loop {
             self.look_at_jobs(true);
-            let (now, unfinished) = (self.world.now(), self.jobs.needs.unfinished());
+            let (now, unfinished) =
+                (self.world.now(), self.jobs.needs.unfinished(self.has_no_space_on_a_server()));
             let rest = now.since(self.jobs.active_at.max(self.jobs.written_at.min(began)));
             let is_long = rest >= LONGEST_REST || rest >= shortest && self.world.events() >= enough_events;
             if is_long && unfinished.is_none() {
@@ -336,25 +337,30 @@ impl Cluster {
         ))
     }
 
+    /// What a server holds, and can hold for guests. A store keeps a 64th for overwrites.
+    fn used_and_total(&self, n: usize) -> (u64, u64) {
+        let hosts = &self.cs[n].hosts;
+        let used = hosts.iter().filter_map(|host| self.jobs.used.get(host)).sum();
+        (used, self.capacity_of(n) * hosts.len() as u64 / 64 * 63)
+    }
+
+    fn has_no_space_on_a_server(&self) -> bool {
+        let running = (0..self.cs.len()).filter(|n| !self.lost.contains(n));
+        running.map(|n| self.used_and_total(n)).any(|(used, total)| used >= total)
+    }
+
     /// The servers that have less than their margin free.
     fn full_servers(&self, state: &State) -> Vec<FullServer> {
         let percent = state.cluster().config_number(config::FILL_MARGIN_PERCENT);
         let fixed = state.cluster().config_number(config::FREE_SPACE_MARGIN_MB) << 20;
         let full = self.cs.iter().enumerate().filter_map(|(n, cs)| {
-            // A store keeps a 64th for overwrites.
-            let total = self.capacity_of(n) * cs.hosts.len() as u64 / 64 * 63;
+            let (used, total) = self.used_and_total(n);
             let margin = fixed.min(total / 4).max(total / 100 * percent);
-            let (limit_bytes, used) =
-                (total - margin, cs.hosts.iter().filter_map(|host| self.jobs.used.get(host)));
+            let limit_bytes = total - margin;
             let job_limit_bytes = limit_bytes - margin.min(total / 20) / 2;
             let Needs { written, rescued, .. } = &self.jobs.needs;
             let written_bytes = [written, rescued].iter().filter_map(|bytes| bytes.get(&cs.id)).sum();
-            (used.sum::<u64>() >= limit_bytes).then_some(FullServer {
-                n,
-                limit_bytes,
-                job_limit_bytes,
-                written_bytes,
-            })
+            (used >= limit_bytes).then_some(FullServer { n, limit_bytes, job_limit_bytes, written_bytes })
         });
         full.collect()
     }

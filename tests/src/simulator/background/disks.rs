@@ -166,7 +166,7 @@ impl Disk {
 
 pub fn unless_full(outcome: Result<(), String>) -> Result<bool, String> {
     match outcome {
-        Err(why) if why.contains("space") => Ok(false),
+        Err(why) if why.contains("space") || why.contains("Failed to allocate") => Ok(false),
         outcome => outcome.map(|()| true),
     }
 }

@@ -266,10 +266,12 @@ impl Needs {
         has_changed
     }
 
-    /// A chunk or base on which a job has begun and not ended.
-    pub fn unfinished(&self) -> Option<ChunkId> {
+    /// A chunk or base on which a job has begun and not ended. `is_full`: a server has no space left, so an attach may lack
+    /// room for its header, or for a lost fragment.
+    pub fn unfinished(&self, is_full: bool) -> Option<ChunkId> {
         let is_busy = |place: &Place| {
-            let is_converting = place.base.is_some_and(|(_, stage)| stage != Stage::Coded);
+            let may_stay = |stage| stage == Stage::Coded || is_full && stage == Stage::Attaching;
+            let is_converting = place.base.is_some_and(|(_, stage)| !may_stay(stage));
             is_converting || place.next_base.is_some() || !place.learners.is_empty()
         };
         let chunk = self.chunks.iter().find(|(_, chunk)| is_busy(&chunk.place)).map(|(id, _)| *id);

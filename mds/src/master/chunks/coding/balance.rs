@@ -3,20 +3,21 @@
 //!
 //! Invariants:
 //! - a move for space lowers the imbalance, as one of a replica does ([`lowers_imbalance`]). So moves come to an end;
+//! - the fragments of a thin base differ in size, so no such move returns to a server that the base has just left;
 //! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far;
 //! - while [`UNDERFULL`] servers are being filled, and from a stand-in for a vacant ring position, it goes only to
 //!   underfull servers.
 
 use super::World;
 use crate::master::chunks::placement::{BasePolicy, Claim, CsView, Deviation, UNDERFULL};
-use crate::master::chunks::repair::{FAR_ABOVE, Level, lowers_imbalance};
+use crate::master::chunks::repair::{Departures, FAR_ABOVE, Level, lowers_imbalance};
 use crate::master::chunks::scheduler::{Flow, Flows, Priority, Scheduler};
 use crate::master::chunks::sizes::Cost;
 use crate::state::config;
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use wire::CsId;
+use wire::{ChunkId, CsId};
 
 /// A finished move still counts for this long, until the reports of both servers include it.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -56,6 +57,8 @@ pub(super) struct Balance {
     moves: Vec<Move>,
     /// Their sums.
     flows: Flows,
+    /// By base.
+    pub departures: Departures,
 }
 
 impl Balance {
@@ -69,6 +72,7 @@ impl Balance {
     /// Forgets the moves that the reports include, and tells the scheduler of the others.
     pub fn occupy(&mut self, scheduler: &mut Scheduler, now: Timestamp) {
         self.moves.retain(|m| now < m.counts_until);
+        self.departures.expire(now);
         self.flows = Flows::default();
         self.moves.iter().for_each(|m| self.flows.add(m.from, m.to, m.flow));
         scheduler.fragment_moves = self.flows.clone();
@@ -132,6 +136,7 @@ impl Balance {
     /// The best move of a fragment of this size, as (from, to). Its target has a slot, unless no useful one has.
     pub fn next_move(
         &mut self,
+        id: ChunkId,
         set: &[CsId],
         base: &BasePolicy,
         bytes: u64,
@@ -170,6 +175,7 @@ impl Balance {
             if copysets.is_none() || from.room_bytes() == 0 || self.above_mean(from) > FAR_ABOVE {
                 targets.extend(self.emptiest.get(&from.tier).into_iter().flatten());
             }
+            targets.retain(|to| !self.departures.has_left(id, *to));
             // What leaves a full server makes room for new data.
             let claim = if from.room_bytes() == 0 { Claim::NewData } else { Claim::Rebalance };
             for to in pool

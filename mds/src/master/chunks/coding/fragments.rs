@@ -9,7 +9,7 @@
 use super::balance::Balance;
 use super::base_scan::BaseScan;
 use super::jobs::{Jobs, Task};
-use super::{World, placed};
+use super::{World, placed, room};
 use crate::master::chunks::placement::{self, BasePolicy, Claim, CsView, Deviation, Missing};
 use crate::master::chunks::risk::{self, Risk};
 use crate::master::chunks::scan_budget::ScanBudget;
@@ -392,18 +392,24 @@ impl Rebuilder {
         let (set, policy, priority) = (subject.record.holders(), &subject.policy, subject.priority(world));
         let (bytes, random) = (subject.bytes_of_fragment(), &mut || cx.io.random());
         let absent: Vec<CsId> = set.iter().copied().filter(|cs| !world.fitness(*cs).serves()).collect();
-        let better = policy.improve(&set, &absent, world.pool, random);
+        let has_room = |server: &CsView| room::can_spare(server, bytes, 0);
+        let better = policy.improve(&set, &absent, world.pool, &has_room, random);
         if better.is_none() && !absent.is_empty() {
             return Outlook::Done;
         }
-        let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler));
+        let step =
+            better.or_else(|| self.balance.next_move(subject.id, &set, policy, bytes, world, scheduler));
         if let Some((from, to)) = step {
             let priority = if better.is_some() { priority } else { Priority::Rebalance };
-            if !scheduler.may_receive(to, priority) {
+            let fits = |server: &CsView| room::can_spare(server, bytes, jobs.reserved(to));
+            if !scheduler.may_receive(to, priority) || better.is_some() && !world.view(to).is_some_and(fits) {
                 return Outlook::Again;
             }
             scheduler.take(priority, None, &[to]);
             self.balance.move_begins(from, to, bytes, cx.now());
+            if better.is_none() {
+                self.balance.departures.add(&[subject.id], from, cx.now());
+            }
             tracing::debug!(
                 base = subject.id.0,
                 from = from.0,
@@ -414,6 +420,9 @@ impl Rebuilder {
             );
             let (fragment, _) =
                 subject.fragments().find(|(_, fragment)| fragment.cs == from).expect("it is of the set");
+            if better.is_some() {
+                jobs.reserve(fragment, to, bytes);
+            }
             jobs.propose(
                 fragment,
                 CodingOp::Fragment { fragment, step: FragmentStep::Move { to: Some(to) } },

@@ -17,10 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::coding::{EXTENT_BLOCKS, Encoding, Geometry, MAX_CODED_BLOCKS};
 use wire::extents::{EXTENT_BYTES, reserved_extents};
-use wire::{ChunkId, CsId, Feature};
+use wire::{ChunkId, CsId, Feature, Status};
 
 /// After a job has ended, its servers have deleted within this time what it has replaced.
 const FREED_WITHIN: Duration = Duration::from_secs(1);
+/// Servers don't report what is left of their reserves. A chunk that was refused so often in a row waits for free space.
+const TRIES_OF_RESERVE: u32 = 3;
 
 /// What a new base takes until the chunk has left its replicas or its old base.
 pub(super) struct Peak {
@@ -201,10 +203,11 @@ impl Room {
     ) -> Option<Vec<CsId>> {
         let (state, pool) = (cx.state, world.pool);
         let (peak, policy) = (Peak::of_base(view, encoding, state), policy_of_base(view, encoding, world));
+        let is_refused = jobs.cause_after(view.chunk, TRIES_OF_RESERVE) == Some(&Status::NoSpace.to_string());
         let depth_on = |server: &CsView| {
             let is_willing = pool.is_well(server) && (server.is_full_for(Claim::Rebase) || may_write(server));
             depth(server, &peak, jobs.reserved(server.cs), self.reserve_bytes(server, state))
-                .filter(|_| is_willing)
+                .filter(|depth| is_willing && !(is_refused && *depth == Depth::Reserve))
         };
         let (takes, random) = (|server: &CsView| depth_on(server).is_some(), &mut || cx.io.random());
         let mut servers = policy.place(pool, &|server| depth_on(server) == Some(Depth::Spare), random);

@@ -150,6 +150,7 @@ impl BasePolicy {
         holders: &[CsId],
         absent: &[CsId],
         pool: &Pool,
+        has_room: Filter,
         random: Random,
     ) -> Option<(CsId, CsId)> {
         let absent_hosts = || BTreeSet::from_iter(pool.views(absent).iter().map(|view| view.host_id)).len();
@@ -162,7 +163,8 @@ impl BasePolicy {
         if least == Deviation::default() {
             return None;
         }
-        let is_new = |view: &CsView| !holders.contains(&view.cs) && view.room_for(Claim::Repair) > 0;
+        let is_new =
+            |view: &CsView| !holders.contains(&view.cs) && view.room_for(Claim::Repair) > 0 && has_room(view);
         let mut best = None;
         for (nth, &from) in holders.iter().enumerate().filter(|(_, cs)| !absent.contains(cs)) {
             let mut moved = holders.to_vec();

@@ -85,8 +85,13 @@ fn find_place(
         return None;
     }
     let beside = remaining(view, world);
-    let is_new = |c: &CsView| view.role_of(c.cs).is_none() && is_allowed(c.cs);
     let replica = missing_replica(view, &beside, is_below_minimum, world);
+    // A copy that fits only in part would fill its server, and fail.
+    let can_end = |c: &CsView| {
+        let fits = |from| space::copy_bytes(view.chunk, from, Some(c.cs), world) <= c.free_bytes;
+        is_below_minimum || replica.bytes <= c.free_bytes || view.primary().is_none_or(fits)
+    };
+    let is_new = |c: &CsView| view.role_of(c.cs).is_none() && is_allowed(c.cs) && can_end(c);
     if let Some(chosen) = replica.place(world.pool, &is_new, random) {
         let fits = |c: &CsView| is_new(c) && replica.fits_on(c, world.pool);
         return Some(families::place(view, chosen, &beside, &fits, world));

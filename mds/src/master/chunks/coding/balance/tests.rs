@@ -100,7 +100,8 @@ impl Model {
             balance.occupy(&mut scheduler, world.servers.now);
             balance.measure(&world, true);
             let plan = |(base, set): (usize, &Vec<CsId>)| {
-                let (from, to) = balance.next_move(set, &policy, FRAGMENT_BYTES, &world, &scheduler)?;
+                let (from, to) =
+                    balance.next_move(wire::ChunkId(1), set, &policy, FRAGMENT_BYTES, &world, &scheduler)?;
                 balance.move_begins(from, to, FRAGMENT_BYTES, world.servers.now);
                 Some((base, from, to))
             };

@@ -27,7 +27,7 @@ fn tiers(pool: &Pool, holders: &[CsId]) -> Vec<u8> {
 fn settle(policy: &BasePolicy, holders: &mut [CsId], pool: &Pool) -> usize {
     let random = &mut seeded(3);
     for moves in 0..20 {
-        let Some((from, to)) = policy.improve(holders, &[], pool, random) else { return moves };
+        let Some((from, to)) = policy.improve(holders, &[], pool, &|_| true, random) else { return moves };
         *holders.iter_mut().find(|cs| **cs == from).unwrap() = to;
         assert_eq!(policy.deviation(holders, pool.servers()).shared, 0, "on the way");
     }
@@ -47,7 +47,7 @@ fn small_clusters_get_two_fragments_on_a_host_and_use_all_their_disks() {
                 assert_eq!(BTreeSet::from_iter(&holders).len(), policy.encoding.fragments());
                 assert_eq!(most_on_a_host(&pool, &holders), 2);
                 assert!(!pool.is_outside_copysets(&policy.data, &holders));
-                assert_eq!(policy.improve(&holders, &[], &pool, random), None);
+                assert_eq!(policy.improve(&holders, &[], &pool, &|_| true, random), None);
                 for cs in holders {
                     pool.charge(cs, 256 << 20);
                     *held.entry(cs).or_default() += 1;
@@ -158,10 +158,10 @@ fn fragments_leave_a_shared_host_and_a_drained_server_while_a_room_is_down() {
     let (mut holders, absent) = ([1, 2, 5, 7, 9, 11].map(CsId), [9, 11].map(CsId));
     let random = &mut seeded(3);
     for _ in 0..2 {
-        let (from, to) = policy.improve(&holders, &absent, &pool, random).unwrap();
+        let (from, to) = policy.improve(&holders, &absent, &pool, &|_| true, random).unwrap();
         *holders.iter_mut().find(|cs| **cs == from).unwrap() = to;
     }
-    assert_eq!(policy.improve(&holders, &absent, &pool, random), None);
+    assert_eq!(policy.improve(&holders, &absent, &pool, &|_| true, random), None);
     assert_eq!((most_on_a_host(&pool, &holders), &holders[4..]), (1, &absent[..]));
     assert_eq!(policy.deviation(&holders, pool.servers()), Deviation::default());
 }
