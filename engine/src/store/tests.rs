@@ -873,6 +873,15 @@ fn small_writes_get_all_extents_and_are_refused_when_these_are_taken() {
 }
 
 #[test]
+fn a_write_of_several_blocks_gets_the_last_extent() {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 16 * EXTENT_BYTES, ..config() });
+    b.put(1, 0, &[1; 15 * 16], 1);
+    b.put(2, 1, &[1; 6], 1);
+    b.apply();
+    assert_eq!(b.store.used_bytes(), 16 * EXTENT_BYTES);
+}
+
+#[test]
 fn a_write_that_may_use_the_reserve_fills_a_hole_of_its_extent_although_none_is_free() {
     let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 16 * EXTENT_BYTES, ..config() });
     b.put(1, 0, &[1; 15 * 16], 1);

@@ -20,6 +20,15 @@ fn background_seeds_hold() {
 }
 
 #[test]
+fn background_seeds_with_nearly_full_servers_hold() {
+    let options = Options { background: true, ..Options::default() };
+    for seed in [73, 112, 211, 241, 322, 335, 376, 491, 588, 675, 905] {
+        let totals = campaign(seed..seed + 1, &options, 1, |_| true);
+        assert!(totals.failures.is_empty(), "{}", totals.failures[0]);
+    }
+}
+
+#[test]
 #[cfg_attr(not(debug_assertions), ignore = "a release build has no mutants")]
 fn each_check_of_the_jobs_can_fail() {
     for (mutant, name, expected) in [

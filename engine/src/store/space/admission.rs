@@ -70,7 +70,7 @@ impl Needs {
     /// Of a write to a pending clone. That has no map pages that could name new extents, and all its extents will be shared.
     pub fn of_pending(blocks: &Range<u32>) -> Needs {
         let touched = blocks.end.div_ceil(EXTENT_BLOCKS) - blocks.start / EXTENT_BLOCKS;
-        let (small_extents, bytes) = (blocks.len() as u64, u64::from(touched) * EXTENT_BYTES);
+        let (small_extents, bytes) = (touched.into(), u64::from(touched) * EXTENT_BYTES);
         Needs { is_new: true, small_extents, bytes, ..Needs::none(true) }
     }
 
@@ -104,7 +104,7 @@ impl Needs {
                 needs.bytes += EXTENT_BYTES;
                 continue;
             }
-            let is_own = !is_shared && place.is_some_and(|place| !space.is_shared(place.extent));
+            let mut needs_extent = is_shared || place.is_none_or(|place| space.is_shared(place.extent));
             for block in written {
                 let is_hole = chunk.is_hole(block);
                 // A block that a partial extent takes from its base is a hole in the extent itself.
@@ -113,8 +113,9 @@ impl Needs {
                     needs.bytes += BLOCK_BYTES as u64;
                 }
                 // If the block fills a hole, a discard may free the extent before write-back.
-                needs.small_extents += u64::from(is_hole || !is_own);
+                needs_extent |= is_hole;
             }
+            needs.small_extents += u64::from(needs_extent);
         }
         needs
     }
