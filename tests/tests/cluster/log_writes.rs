@@ -24,13 +24,16 @@ use wire::mds_api::LeaseMode;
 const TEST: &str = "log_writes::a_chunk_server_starts_from_each_flush_with_all_that_it_had_acknowledged";
 /// Set in the guest, where the test's own program is the load.
 const IN_GUEST: &str = "PSTORAGE_LOG_WRITES_LOAD";
+const GUEST_METRICS: &str = "127.0.0.1:9100";
 const LONG: Duration = Duration::from_secs(3600);
-const DISK_BYTES: u64 = 768 << 20;
+/// Direct writes begin only while the file system has more than 512 MiB free.
+const DISK_BYTES: u64 = 1536 << 20;
 /// The image has a part for each request of a round. Two parts make a chunk.
 const PARTS: usize = 4;
 const PART_BLOCKS: usize = 512;
-/// So many small writes at once make the shard busy, and it writes them directly.
-const BURST_WRITES: usize = 32;
+/// A shard writes small blocks directly when many are in progress, and some hundred have come.
+const BURST_WRITES: usize = 512;
+const DEPTH: usize = 32;
 
 const INIT: &str = r#"#!/bin/busybox sh
 export PATH=/bin
@@ -43,7 +46,7 @@ must dmsetup --noudevsync create log --table "0 $(cat /sys/block/vda/size) log-w
 echo 0 > /sys/block/dm-0/queue/rotational
 must mount -t ext4 /dev/dm-0 /disk
 pstorage-mdsd -r /disk/mds --etc /disk/etc --no-mdns & mds=$!
-pstorage-csd -r /disk/cs --etc /disk/etc & cs=$!
+pstorage-csd -r /disk/cs --etc /disk/etc --metrics $METRICS & cs=$!
 must load --ignored --nocapture --exact $TEST
 kill -9 $mds $cs; wait
 while ! umount /disk; do sleep 1; done
@@ -74,7 +77,7 @@ find . | bin/busybox cpio -o -H newc > ../initrd"#;
 type Contents = BTreeMap<String, Vec<u64>>;
 
 enum Round {
-    /// Blocks of one file with their value, all at once. The value 0 discards them.
+    /// Blocks of one file with their value, up to [`DEPTH`] at once. The value 0 discards them.
     Write(String, Vec<(Range<usize>, u64)>),
     Snapshot(String),
     Clone(String),
@@ -156,14 +159,17 @@ fn load_in_guest() {
             Round::Write(name, requests) => {
                 let open = |name: &String| cluster.open(name, LeaseMode::Write).expect("it opens");
                 let file = &*files.entry(name).or_insert_with_key(open);
+                let write = |(blocks, value): &(Range<usize>, u64)| {
+                    let data: Vec<u8> = blocks.clone().flat_map(|number| block(number, *value)).collect();
+                    let offset = (blocks.start * BLOCK_BYTES) as u64;
+                    match value {
+                        0 => file.zero(offset, data.len() as u64, true).expect("it is discarded"),
+                        _ => file.write_at(offset, Buf::from_slice(&data)).expect("it is written"),
+                    }
+                };
                 std::thread::scope(|scope| {
-                    for (blocks, value) in requests {
-                        let data: Vec<u8> = blocks.clone().flat_map(|number| block(number, value)).collect();
-                        let offset = (blocks.start * BLOCK_BYTES) as u64;
-                        scope.spawn(move || match value {
-                            0 => file.zero(offset, data.len() as u64, true).expect("it is discarded"),
-                            _ => file.write_at(offset, Buf::from_slice(&data)).expect("it is written"),
-                        });
+                    for share in requests.chunks(requests.len().div_ceil(DEPTH)) {
+                        scope.spawn(move || share.iter().for_each(write));
                     }
                 });
             }
@@ -173,6 +179,11 @@ fn load_in_guest() {
         }
         run_command(Command::new("dmsetup").args(["message", "log", "0", "mark", "round"])).ok();
     }
+    let samples = scrape(GUEST_METRICS.parse().expect("an address"));
+    assert!(
+        sum(&samples, "pstorage_cs_direct_blocks_total", "") > 0.0,
+        "no write has gone direct: on a busy machine, the guest's disk counts as slow"
+    );
 }
 
 // ---- the record ----
@@ -273,13 +284,16 @@ fn record(c: &Cluster, image: &str) -> Vec<u8> {
     let linux = Debian::with(&["linux-image-cloud-amd64", "busybox-static", "dmsetup"])
         .expect("Linux can be fetched");
     let (dir, root, rounds) = (c.root(), c.dir.0.join("root"), rounds().len() as u64);
-    let settings = format!("export {IN_GUEST}=1 FLUSHES={rounds} SEED={}; TEST={TEST}", setting("SEED", 1));
+    let settings = format!(
+        "export {IN_GUEST}=1 FLUSHES={rounds} SEED={}; TEST={TEST} METRICS={GUEST_METRICS}",
+        setting("SEED", 1)
+    );
     fs::create_dir(&root).and_then(|()| fs::write(root.join("init"), INIT)).expect("written");
     fs::write(root.join("settings"), settings).expect("written");
     let paths = [linux.path(""), programs(), std::env::current_exe().expect("this program is a file")];
     run_command(Command::new("sh").args(["-c", PACK]).args(paths).current_dir(&root)).ok();
     copy(image, &c.dir.path("guest.img"));
-    File::create(c.dir.path("log")).and_then(|log| log.set_len((64 + 3 * rounds) << 20)).expect("created");
+    File::create(c.dir.path("log")).and_then(|log| log.set_len((64 + 8 * rounds) << 20)).expect("created");
     let options = format!(
         "-cpu Nehalem -m 900 -nic none -no-reboot -serial file:{dir}/console -kernel {dir}/vmlinuz -initrd {dir}/initrd \
          -append 'console=ttyS0 quiet panic=-1 no_timer_check mitigations=off cryptomgr.notests' \
@@ -304,6 +318,8 @@ fn read_after_power_cut(c: &Cluster, image: &str, names: &[&String]) -> (BTreeMa
     let disk = Mounted::new(&c.dir.path("cut.img"), &c.dir.path("disk"));
     let metrics = address();
     let _servers = (disk.start("pstorage-mdsd", "mds", &["--no-mdns"]), disk.start_cs(metrics));
+    // Large reads would have the displaced blocks sorted.
+    let has_direct_writes = sum(&scrape(metrics), "pstorage_cs_remapped_extents", "") > 0.0;
     let cluster = connect(&disk.0);
     let read = |name: &&String| {
         // The lease of the guest's client has not expired yet.
@@ -316,7 +332,7 @@ fn read_after_power_cut(c: &Cluster, image: &str, names: &[&String]) -> (BTreeMa
     };
     let files = names.iter().map(read).collect();
     disk.admin(&["check"]).ok();
-    (files, sum(&scrape(metrics), "pstorage_cs_remapped_extents", "") > 0.0)
+    (files, has_direct_writes)
 }
 
 /// The first block that has neither its acknowledged value nor that of the round in progress.
